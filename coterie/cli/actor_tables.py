@@ -258,6 +258,8 @@ def paths_view(document: Document) -> RenderableType:
         missed_asks = {_path_event(event) for event in group["earlier"] if event["kind"] == "ask" and event["fate"] == "missed"}
         instead = list(map(_path_event, group["instead"])) or ["the method has ended"]
         lines += [Text(f"    {text}{', with another key or other arguments' if text in missed_asks else ''}") for text in instead]
+        if sum(event["fate"] == "missed" and event["kind"] in ("step", "ask") for event in group["earlier"]) > 1:
+            lines.append(Text("  `accept` waives all that is not reached, so check the later steps of the new code too", "yellow"))
     if document["more"]:
         lines.append(Text(f"{document['total']:,} messages in all; for more groups, give a higher --limit", "dim"))
     return Group(*lines)

@@ -45,10 +45,16 @@ class Awaiting:
         wait.request_calm = lambda: self._soon(self._request_calm)
         call.check_caught(wait, task)
         wait.settle = lambda: self._soon(self._settle, LEAD_PASSES)
+        wait.abort = lambda: self._soon(call.abort_soon)
         self.controls = keeper.begin_wait(call, wait)
         wait.report = call.report = self.controls.report
         if self._order is not None:
             self._order.waits += 1
+
+    @property
+    def is_cancelled(self) -> bool:
+        """Whether the task has been cancelled since the wait began."""
+        return self._task.cancelling() > self._cancellations
 
     def _settle(self, passes: int) -> None:
         if passes:
@@ -109,7 +115,7 @@ class Awaiting:
                 del self._call.coroutines[self]
 
     def _note_further_work(self) -> None:
-        self._is_followed = self._task.cancelling() > self._cancellations
+        self._is_followed = self.is_cancelled
 
     def _interrupt(self) -> None:
         if self._scope is not None and not self._scope.expired():
@@ -118,7 +124,7 @@ class Awaiting:
     def end(self) -> None:
         if self._order is not None:
             self._order.waits -= 1
-        self._wait.settle = self._wait.report = None
+        self._wait.settle = self._wait.abort = self._wait.report = None
         self._wait.on_postponed = self._wait.request_calm = self._wait.handled = self.on_proceed = None
         if self._timer is not None:
             self._timer.cancel()

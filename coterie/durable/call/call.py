@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 # An error gets this many passes of the event loop to end its call before other tasks begin asks or steps. The error needs about three
 # passes for each `gather` or task on its way out.
 LEAD_PASSES: Final = 32
+ABORT_AFTER: Final = 1.0  # The seconds that a coroutine gets for its own clean-up, once its strict attempt has failed.
 
 
 class Envelope(NamedTuple):
@@ -124,6 +125,8 @@ class ActorCall:
         self._postponed_until = 0.0  # The event loop's time up to which `extend_timeout` has already extended `limit`.
         self.task: object = None  # The asyncio task of the call. It is set only for a coroutine of a class with `finish`.
         self.unexpected: UnexpectedError | None = None  # The latest unexpected error of a step. It is set only for a class with `finish`.
+        self.main_task: asyncio.Task[object] | None = None  # The asyncio task of the call, if the class is async.
+        self.is_aborted = False  # Whether `abort_soon` has cancelled that task.
         self.deletes = False
         self.rows: CallRows | None = None  # The call's access to rows. It is set only for a key whose class declares rows.
         self.actor_class = actor_class
@@ -285,6 +288,16 @@ class ActorCall:
     @property
     def is_overtime(self) -> bool:
         return self.is_open and self.limit is not None and self.limit.expired()
+
+    def abort_soon(self) -> None:
+        """Cancel the coroutine of a failed attempt, unless it ends by itself in time."""
+        if self.is_open and self.main_task is not None:
+            self.main_task.get_loop().call_later(ABORT_AFTER, self._abort)
+
+    def _abort(self) -> None:
+        if self.is_open and self.main_task is not None and not self.is_aborted:
+            self.is_aborted = True
+            self.main_task.cancel()
 
     def check_open(self, what: str) -> None:
         if not self.is_open:

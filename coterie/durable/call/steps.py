@@ -185,10 +185,19 @@ class StepRun:
                     self._thread = None
                 if isinstance(result, Awaitable):
                     result = await awaiting.interruptibly(result)
+        except asyncio.CancelledError as error:
+            if not self._begun.is_strict or awaiting.is_cancelled:
+                raise
+            self._thread = None
+            failure = RuntimeError(f"the step {self._name!r} has raised CancelledError, although nobody has cancelled it")
+            failure.__cause__ = error
+            self._report(awaiting.controls, failure, asyncio.current_task())
         except Exception as error:
             self._thread = None
             if not self._begun.reports:
                 raise
+            if self._begun.is_strict and awaiting.is_cancelled:  # An error of the step's clean-up must not bring the step back.
+                raise asyncio.CancelledError from error
             self._report(awaiting.controls, error, asyncio.current_task())
         else:
             self._store(awaiting.controls, result)

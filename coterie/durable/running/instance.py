@@ -281,8 +281,9 @@ class Instance:
         before = CURRENT_CALL.set(call)
         raised: type[BaseException] | None = None
         timeout = self._definition.options.timeout
+        call.main_task = sys.modules["asyncio"].current_task()
         if self._definition.options.finish:
-            call.task = sys.modules["asyncio"].current_task()
+            call.task = call.main_task
         try:
             with self._enter_hooks(work) if self._definition.hooks else NO_HOOKS:
                 result = work.function() if call.rows is None else _with_rows(work, call.rows)
@@ -302,6 +303,9 @@ class Instance:
             if call.steps and isinstance(error, (Exception, Abandoned, AttemptEnded)):
                 with contextlib.suppress(TimeoutError):
                     await _within(timeout, gather(call.steps))
+            if call.is_aborted and call.main_task is not None:
+                call.main_task.uncancel()
+                raise AttemptEnded("the attempt had failed, but its method did not end") from error
             raise
         finally:
             restore(before, raised)

@@ -204,6 +204,7 @@ class _Beginning(Wait):
         attempts: The number of unexpected errors after which a step of a strict message gives up.
         is_strict: Whether the turn has accepted the wait under the strict rules.
         settle: Makes a coroutine report `Settled`. Any thread may call it.
+        abort: Cancels the whole call of a coroutine soon, unless it has ended by then. Any thread may call it.
         report: Sends an event of a coroutine to the turn.
     """
 
@@ -211,6 +212,7 @@ class _Beginning(Wait):
     attempts: int | None = None
     is_strict = False
     settle: Callable[[], object] | None = None
+    abort: Callable[[], object] | None = None
     report: Callable[[WaitEvent], object] | None = None
     give_up_after: float | None = None
     handled: BaseException | None = None

@@ -44,6 +44,13 @@ class Order(ClusterActor[None]):
         self.node.step("charge", self.shop.do, "charge", key)
         self.node.step("ship", self.shop.ship, key)
 
+    def rename(self, key: str) -> None:
+        self.node.step("receipt" if self.shop.is_deployed else "mail", self.shop.do, "mail", key)
+        self.node.step("charge", self.shop.do, "charge", key)
+        self.node.step("ship", self.shop.ship, key)
+        if self.node.patched("survey"):
+            self.node.step("survey", self.shop.do, "survey", key)
+
     def check(self, key: str) -> None:
         self.node.patched("fraud check")
         self.node.step("ship", self.shop.ship, key)
@@ -113,6 +120,18 @@ def test_an_operator_accepts_a_renamed_step_for_two_keys_but_not_for_a_third(nod
     assert [each["keys"] for each in operator.paths()["paths"]] == [["eve"]]
     with pytest.raises(InvalidRequest, match="give the id that `coterie actors paths` prints"):
         operator.accept("receipt")
+
+
+def test_a_patch_beyond_the_old_path_applies_after_an_acceptance(node):
+    shop, operator = start(node, Order, "renamed")
+    node.actor_named("renamed", Order, key="ada").tell(Order.rename, "ada")
+    eventually(lambda: operator.show(key="ada")["retryAt"])
+    shop.is_deployed = True
+    operator.retry()
+    (group,) = eventually(lambda: operator.paths()["paths"])
+    operator.accept(group["id"])
+    eventually(lambda: operator.history()["records"])
+    assert shop.effects == {("mail", "ada"): 2, ("charge", "ada"): 1, ("ship", "ada"): 1, ("survey", "ada"): 1}
 
 
 @pytest.mark.parametrize("key", ["ada", None])

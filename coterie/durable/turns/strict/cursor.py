@@ -50,6 +50,9 @@ class Cursor:
         self._beginnings: dict[bytes, int] = {}
         self._ends: dict[bytes, int] = {}
         self._waived: set[bytes] = set()
+        self._first_places: dict[bytes, int] = {}  # A waived wait may begin again later. This has the place of its first beginning.
+        self._waived_at = 0  # The place of the latest waiver.
+        self._passed = -1  # The furthest place before that waiver for whose wait the method has asked.
         self._open: set[bytes] = set()  # These waits were open after the events that have been read so far.
         for place, event in enumerate(self.path.events):
             self._read(place, event)
@@ -66,11 +69,13 @@ class Cursor:
         if event.kind in BEGINNINGS:
             self.has_branches |= bool(self._open)
             self._beginnings[event.wait] = place
+            self._first_places.setdefault(event.wait, place)
             self._waived.discard(event.wait)
         elif event.kind is EventKind.ENDED:
             self._ends[event.wait] = place
         elif event.kind is EventKind.WAIVED:
             self._waived.add(event.wait)
+            self._waived_at = place
         else:
             self._ends.pop(event.wait, None)
         if event.kind is EventKind.PATCH:  # A patch ends where it begins.
@@ -112,8 +117,11 @@ class Cursor:
 
     @property
     def is_at_end(self) -> bool:
-        """Whether no earlier attempt has got further, not even in a waived part."""
-        return not (self._pending or self._unasked)
+        """Whether no earlier attempt has got further, not even in a waived part.
+
+        The method has passed a waived wait for good once it has asked for a later wait of the same, earlier path.
+        """
+        return not self._pending and all(self._first_places[wait] < self._passed for wait in self._unasked)
 
     @property
     def owes_waits(self) -> bool:
@@ -148,6 +156,8 @@ class Cursor:
         if wait not in self._unasked:
             return
         self._unasked.remove(wait)
+        if self._first_places[wait] < self._waived_at:
+            self._passed = max(self._passed, self._first_places[wait])
         self._owed -= wait not in self._waived
         self._pending.discard(self._beginnings[wait])
         if (end := self._ends.get(wait)) is not None and end != self._beginnings[wait]:

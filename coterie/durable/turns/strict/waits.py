@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import Final, Protocol, cast
 
@@ -152,6 +152,8 @@ class StrictWaits:
         self._is_cancelled = cursor.path.is_cancelled
         self._cancelling: Tracked | None = None  # The step whose coroutine is being interrupted for a cancel.
         self._has_method_ended = False
+        # This function cancels a coroutine that outlasts its failed attempt, such as one that waits for a queue of its own tasks.
+        self._abort: Callable[[], object] | None = None
         self._has_departure = bool(cursor.path.departure.expected)  # Whether operators still see an earlier attempt's departure.
         self._has_timeout = any(mark_of(each) in _TIMEOUTS for each in cursor.entries.values())  # Whether work has followed a timeout.
         self._failing: Tracked | None = None  # The wait whose unexpected error is the `failure`.
@@ -238,6 +240,7 @@ class StrictWaits:
         start.reports = start.is_strict = True
         start.phase = WaitPhase.PENDING
         start.join(self)
+        self._abort = start.abort
         wait.began_at = self._now()
         if not (self._open or self._due):
             self.since = wait.began_at
@@ -357,6 +360,9 @@ class StrictWaits:
             self._check_ending(self._now())
         if (self.failure is not None or self._has_method_ended) and not self._running:  # A task group would cancel a running step.
             self._end_all(AttemptEnded(_METHOD_HAS_ENDED if self.failure is None else str(self.failure)))
+            if self._abort is not None:
+                self._abort()
+                self._abort = None
 
     def _begin_held(self) -> None:
         if self._has_departure:
@@ -606,6 +612,8 @@ class StrictWaits:
             case Settled() if self._settling is not None:
                 self._settled_at = self._settling
                 self._settling = None
+            case Overtime() if self._is_stalled and not all(map(self._cursor.knows, self._open)):
+                self._depart()  # The class's timeout may be shorter than the limit of a stall, and must not hide the cause.
             case Overtime():
                 self.fail(overtime(self._around.timeout))
             case MethodEnded():
@@ -642,13 +650,14 @@ class StrictWaits:
         if (wait := self._tracked.get(start)) is None:
             return
         self._note_woken()
-        is_own = error is wait.outcome or isinstance(error, AttemptEnded)
+        # Once a wait has ended, only the decoding of its result can still fail. The late error of a stopped thread concerns nobody.
+        is_undecodable = isinstance(wait.outcome, Output) and isinstance(error, Exception)
         if start.is_ask and isinstance(error, DeadlineExceeded):
             # A slow replay must not replace a stored outcome, or take the time of an ask that has not left yet.
             wait.owes_timeout = error
             wait.timeout_at = self._now() if wait.phase in _UNDER_WAY else math.inf
             self._review(wait)
-        elif not is_own and (wait.phase is not StrictPhase.ENDED or isinstance(error, Exception)):
+        elif wait.phase is not StrictPhase.ENDED or is_undecodable:
             # An outcome can't be stored or decoded, or a function has raised `SystemExit`. The method must not act on that.
             self.unstorable = error if is_unstorable(error) else self.unstorable
             self.fail(error)
@@ -750,11 +759,15 @@ class StrictWaits:
 
     def _check_ending(self, now: float) -> None:
         if now >= self.depart_at:
-            waits = list(self._open.values())
-            new = [each for each in waits if not self._cursor.knows(each.id)]
-            self.fail(self._cursor.depart([each.beginning for each in new or waits]))
+            self._depart()
         elif now >= self._leave_at:
             self.leave()
+
+    def _depart(self) -> None:
+        waits = list(self._open.values())
+        new = [each for each in waits if not self._cursor.knows(each.id)]
+        if self.failure is None:
+            self.failure = self._cursor.depart([each.beginning for each in new or waits])
 
     def leave(self) -> None:
         """Fail the attempt with the error of the wait whose pause ends first."""
@@ -792,6 +805,7 @@ class StrictWaits:
     def _end_all(self, error: BaseException) -> None:
         for wait in [*self._open.values(), *self._due]:
             self._move(wait, StrictPhase.ENDED)
+            self._names.free(wait.start)
             wait.outcome = error
             _resolve(wait, error)
         self._due.clear()
