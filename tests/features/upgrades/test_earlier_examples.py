@@ -159,7 +159,7 @@ def versions() -> list[object]:
             marks = [pytest.mark.integration] if commit == COMMITS[PREVIOUS] else []
             sources = tuple(examples_of(commit).get(f"examples/{name}", b"") for name in names)
             if sources[0]:  # its other files may have come later
-                found.setdefault(tuple(map(code_of, sources)), pytest.param(commit, names, id=f"{names[0]}-{commit}", marks=marks))
+                found.setdefault((names, *map(code_of, sources)), pytest.param(commit, names, id=f"{names[0]}-{commit}", marks=marks))
     return list(found.values())
 
 
