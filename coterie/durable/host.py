@@ -321,7 +321,8 @@ class ClassHost(HandlerActor):
         # For a class with keys, each process takes a lock of its own, so that no process waits for another's keys.
         lock = KEYS + random_id() if self._offer.concurrency else PREFIX + self.handler_name
         ask_for = partial(self._engine.locks.request, lock, None, TTL, object())
-        # The request runs in an empty context, because this thread's context would collect the locks of all hosts.
+        # A request adds its lock to the context variable `taken_here`. This thread requests the locks of all actors, so that variable
+        # would grow for ever. An empty context avoids that.
         item = contextvars.Context().run(ask_for)
         # The request doesn't wait for the repair of a node that can't serve, so that a lock granted through such a node is released.
         item.awaits_repair = False

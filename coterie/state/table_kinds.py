@@ -1,6 +1,6 @@
 """The declarations of the shared state's tables.
 
-Snapshots, the deletion of an actor, `coterie check` and `coterie recover` find the tables here. CONTRIBUTING.md says how to add one.
+Snapshots, the deletion of an actor, `coterie check` and `coterie recover` find the tables here. docs/internals/recipes.md says how to add one.
 A declaration stands beside the rules of its table, so `KINDS` is complete once `state.state` is imported.
 """
 

@@ -38,7 +38,7 @@ class LocalClock:
         self._is_read = False  # This flag says whether an actor has asked this clock for the time.
         # These `at` times of timers may stem from the wall clock. The set is cleared with each message of the test.
         self._from_wall: set[int] = set()
-        # This field holds the origin of the timer whose effects are being handled, or None during a message of the test.
+        # While a timer's message is handled, this field says how that timer's due time depends on the wall clock. Otherwise it is None.
         self._ringing: Origin | None = None
         self._ringing_due = 0
         self._step_began = self._wall_began
@@ -94,7 +94,8 @@ class LocalClock:
         # timer fired early.
         if not change.at:
             return Origin(self._step_began, max(0, cause.slack - (self._ringing_due - self.now)), 0 if change.after else cause.stalls)
-        if change.at + self._shift <= wall:  # A timer in the wall clock's past is no stall, since a cluster would fire it at once too.
+        # A real cluster also fires a timer at once if its time is past by the wall clock, so it doesn't count towards `Origin.stalls`.
+        if change.at + self._shift <= wall:
             return Origin(self._step_began)
         progress = change.at - self._ringing_due
         # The wall clock's drift counts only for times that may stem from it. A short step from `self.node.now()` is progress, however slow

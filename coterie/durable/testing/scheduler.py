@@ -164,7 +164,7 @@ class _ScheduledRunner(LocalRunner):
         self._scheduler = scheduler
         self._loop = asyncio.get_running_loop()
         self.threads = scheduler.key_threads if party.key else ThreadPoolExecutor(1, "coterie/local-actor")
-        # Each planned call is listed by the log entry of its message, as in `post`. The current call is the first.
+        # This queue has the log index of each planned call's message, or None for a call without one. The current call is the first.
         self._planned: deque[int | None] = deque()
         # These callers have lost their turn because this actor was stuck. They run again once this actor ends a message.
         self._callers: list[_ScheduledRunner] = []

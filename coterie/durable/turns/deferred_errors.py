@@ -81,7 +81,8 @@ class DeferredErrors:
     def note_releasing(self, held: Collection[Wait]) -> None:
         self._is_disturbed |= self._reporter is not None and any(map(self._is_coming, held))
         for wait in held if self._deliveries else ():
-            if isinstance(wait, Asked):  # The ask may have timed out, and `deliver` then drops its deferred error.
+            # An ask that has timed out may still have its callee's error waiting here. `deliver` discards the error of an ended ask.
+            if isinstance(wait, Asked):
                 self.deliver(wait)
 
     def note_calm(self, reporter: Beginning, waits: Iterable[Wait]) -> None:

@@ -373,7 +373,8 @@ class FinishingWaits(Waits):
 
     def end(self, error: BaseException) -> None:
         for wait in self._deferred.take_all():
-            if isinstance(wait, StepResult):  # A failed step's `StepResult` isn't open yet, so `Waits.end` would miss it.
+            # `Waits.end` wakes only the waits in its table. A step whose error was held back is not in that table, so its task would hang.
+            if isinstance(wait, StepResult):
                 wait.resolve(error)
         super().end(error)
 

@@ -73,7 +73,8 @@ class KeyPhase(IntEnum):
     WAITING = auto()
     ANSWERED = auto()  # The waiting call has its answers, and lacks only a slot, which it gets before any READY key. RUNNING follows.
     DETACHED = auto()  # An operator has skipped the key's message, and the call may never return. The key uses no slot. STORING follows.
-    STORING = auto()  # No call runs or will begin. The worker forgets the turn once its last batch is confirmed, or once the turn is lost.
+    # No call runs or will begin. The worker forgets the key once the cluster has stored its last effects, or has taken the key away.
+    STORING = auto()
 
 
 _IN_CALL: Final = (KeyPhase.RUNNING, KeyPhase.WAITING, KeyPhase.ANSWERED)  # A turn is in one of these phases from `take` until `done`.

@@ -195,8 +195,8 @@ class _Outcomes:
 
     def take_notes(self, message: Identity | None, is_final: bool) -> list[Got]:
         # An ask or step that follows an error may compensate for the error, as a refund does for a failed deposit. If a requeue ran that
-        # deposit again, the customer would have both. So such an error becomes final: each later attempt gets the same error. The note
-        # commits in the same batch as the ask or step that follows, so a crash can't separate them.
+        # deposit again, the customer would have both. So such an error becomes final: each later attempt gets the same error. The `Got`
+        # that marks the error as final commits together with the ask or step that follows, so a crash can't separate them.
         errors = [self._errors.popleft() for _ in range(len(self._errors))] if is_final else []
         self._final.update(errors)
         got = self._got

@@ -1,7 +1,7 @@
 """The way from the application to a node. Other code sees only `Link`.
 
 A node in a thread is its own link (`node.reference.ClusterRef`). A `SharedRef` reaches any other node, through the local socket (`local`)
-or the network (`remote`). `start` chooses among the three. CONTRIBUTING.md says how to add a request.
+or the network (`remote`). `start` chooses among the three. docs/internals/recipes.md says how to add a request.
 """
 
 from __future__ import annotations

@@ -61,7 +61,10 @@ class PastStep(NamedTuple):
 
 
 class Record(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A finished message, or a change by an operator. Times are Unix seconds."""
+    """A finished message, or a change by an operator.
+
+    All times but `at` are Unix seconds.
+    """
 
     at: int  # The Unix time of the record's commit, in milliseconds.
     number: int
