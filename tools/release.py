@@ -113,6 +113,10 @@ UNDER_LOAD: Final = f"{UPGRADES}/test_upgrade_tasks.py"
 EXAMPLES: Final = f"{UPGRADES}/test_earlier_examples.py"
 WAGTAIL: Final = "tests/features/django/test_wagtail.py"
 SICK_HOST: Final = "tests.chaos.celery_tasks.sick_host"
+WORLDS: Final = (
+    *("raft", "publish", "state", "clients", "tasks", "actors", "keys", "asks"),
+    *("steps", "finish", "refunds", "rows", "membership", "founding", "joining", "cache"),
+)
 
 PARTS: Final = (
     pytest("tests/unit", "tests/unit", GO),
@@ -139,7 +143,8 @@ PARTS: Final = (
     Part("versions/lowest", ("make", "lowest", "LOWEST_TESTS=tests")),
     Part("versions/newest", ("make", "newest"), (MICROMAMBA,)),
     module("demo", "examples.demo"),
-    *(module(f"sim/{first}", f"tests.sim --seed {first} --seeds 250") for first in range(0, 2000, 250)),
+    # The simulator is divided by worlds, because only a run of 1,000 seeds or more checks that each kind of event has occurred.
+    *(module(f"sim/{world}", f"tests.sim --world {world} --seeds 2000") for world in WORLDS),
     # The id of a program is a hash in hexadecimal digits, so its first digit divides the programs evenly.
     *(module(f"programs/{a}{b}", f"tests.sim.programs {a} {b}") for a, b in zip("02468ace", "13579bdf", strict=True)),
     module("chaos/3-nodes", "tests.chaos --nodes 3 --rounds 60", root),

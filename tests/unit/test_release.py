@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.sim.__main__ import WORLDS
 from tools.release import PARTS, ROOT, Part, main
 
 MARKERS = ("long", "campaign", "hypothesis", "alone", "integration")
@@ -174,6 +175,10 @@ def test_each_campaign_has_a_part() -> None:
     modules = {".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__main__") for path in campaigns}
     assert len(modules) > 15
     assert modules - {word for part in PARTS for word in part.command} == set()
+
+
+def test_each_world_of_the_simulator_has_a_part() -> None:
+    assert {part.name for part in PARTS if part.has_name("sim")} == {f"sim/{world}" for world in WORLDS}
 
 
 def test_no_two_parts_share_the_file_of_their_result() -> None:
