@@ -102,8 +102,8 @@ class ClassHost(HandlerActor):
         self._ends_pauses = offer.ends_pauses  # If true, the next turn retries failed messages at once. The first turn clears this flag.
         self._runner: Tenure | None = None
         self._offered: LightFuture[None] = LightFuture()
-        # This process holds back its messages to the actor until it has offered to run keys. Otherwise only processes of an earlier version
-        # could get the first messages, and would fail them.
+        # This process delays its own messages to the actor until it has offered to run keys. During a deploy, only processes with older
+        # code could otherwise get these messages, and would fail on them.
         if offer.concurrency:
             hold_back(engine.link, offer.name, self._offered)
             engine.at(clock.now() + OFFER_WAIT, self._note_offer)
@@ -260,8 +260,8 @@ class ClassHost(HandlerActor):
                     why = "all nodes are upgraded" if isinstance(error, VersionMismatch) else "the cluster answers"
                     LOG.warning("the actor %r waits until %s: %s", self.handler_name, why, describe(error))
                 warned = True
-                # Classes that were registered together with this class must not wait for the upgrade, since actors of an earlier version
-                # must keep running.
+                # The cluster's nodes must be upgraded before this class can run. Classes that were registered together with it start
+                # without it, since they may already exist in the cluster, and must keep running during the upgrade.
                 if isinstance(error, VersionMismatch):
                     self._release_peers()
                 self._answer()  # The registration returns now, because a rolling upgrade may wait for this process to be ready.
@@ -324,7 +324,8 @@ class ClassHost(HandlerActor):
         # A request adds its lock to the context variable `taken_here`. This thread requests the locks of all actors, so that variable
         # would grow for ever. An empty context avoids that.
         item = contextvars.Context().run(ask_for)
-        # The request doesn't wait for the repair of a node that can't serve, so that a lock granted through such a node is released.
+        # If this process's node can't serve, the request fails instead of waiting for the node's repair. A lock that the cluster has
+        # granted through that node is then released.
         item.awaits_repair = False
         return item, item.keeper.ask(Take(item), block=False)
 

@@ -252,8 +252,8 @@ class ActorCall:
 
         while self._lead is not None and not self._lead.done:
             await self._lead
-        # The class's timeout ends the attempt, as a callee's error does. No step may begin then, since a step in `finally` would act on
-        # work that the retry continues.
+        # No ask or step may begin once the class's timeout has expired, since the message will be retried. A step in a `finally` block, for
+        # example, could undo work that the retry then continues.
         if self.is_open and self.limit is not None and self.limit.expired():
             raise asyncio.CancelledError
 
@@ -375,7 +375,8 @@ def guard_state(cls: Any) -> None:
     if not declared or not hasattr(declared[0], "__get__"):
         cls.state = GuardedState(*declared) if "state" in vars(cls) else GuardedState()
     elif inspect.getattr_static(cls, "state") is not declared[0]:
-        # The guard of an earlier base class hides the declared property or slot, so the class gets that descriptor directly.
+        # One base class declares `state` as a property or a slot, but the `GuardedState` of an earlier base class hides it. So the property
+        # or slot is copied to this class, where Python finds it first.
         cls.state = declared[0]
 
 

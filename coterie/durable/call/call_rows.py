@@ -114,8 +114,8 @@ class CallRows:
             )
 
     def note_deletion(self) -> None:
-        # A deletion lifts the budget's limit only if the call was not refused yet. If a refused call could begin a step now, its retry
-        # would pass the refusal, and take another branch.
+        # A call that deletes rows may go on despite a full budget, but not if the budget has already refused it. If such a call began a
+        # step, the budget would no longer apply to its retry, which would miss the first refusal and take another branch.
         if not self._was_refused:
             self._reached_budget = ""
 

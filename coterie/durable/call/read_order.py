@@ -26,11 +26,15 @@ class ReadOrder:
         self._loop = asyncio.get_running_loop()
         self._reads = asyncio.Lock()  # Both locks are fair: tasks get them in their order of arrival.
         self._outcomes = asyncio.Lock()
-        self._holds = 0  # The number of holds, which delay outcomes. Each read has a hold, and so has each task that has just continued.
+        # While this count is above zero, no task gets the outcome of an ask or a step. Each read of rows adds one "hold", and so does each
+        # task that has just resumed and may be about to read.
+        self._holds = 0
         self._calm = asyncio.Event()  # This event is set exactly while `_holds` is zero.
-        # The total seconds of earlier busy periods, and the time at which the current period began, if there is a hold.
+        # This pair measures how long `_holds` was above zero: the total seconds of earlier periods, and the start of the current period or
+        # None.
         self._busy: tuple[float, float | None] = 0.0, None
-        self._hold()  # A first hold is needed because other tasks may be on the way to their first read.
+        # Outcomes are held back briefly from the start, because other tasks may be on the way to their first read.
+        self._hold()
         self._release()
 
     @property

@@ -127,7 +127,8 @@ class StepRun:
                 self._ended.set(None)
                 return self._decode(outcome)
             await self._acall(awaiting)
-            # An unexpected error is raised at once, because it has no place in the stored order of outcomes.
+            # The call waits until the step's outcome is stored. An unexpected error of the step is no outcome for the journal, so it is
+            # raised without that wait.
             if not self._stored.reply.done or self._stored.outcome is not None:
                 await stored()
             return self._result()

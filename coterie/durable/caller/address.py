@@ -121,7 +121,8 @@ class _Address(Generic[M_contra, R_co, S_co]):
             TRACING.refresh()
         verb = "ask" if asks else "tell"
         warn_of_bypass(f"the cluster's own actor_named(…).{verb}", f"self.node.actor_named(…).{verb}")
-        # The cluster remembers the message's ticket for this many seconds. With one second more, the ticket would count as a `message_id`.
+        # The cluster remembers the ticket for `keep` seconds. The value stays below `ID_TIME + ID_MARGIN`, because the cluster takes a
+        # message with such a long `keep` for a message with a `message_id`.
         keep = min(math.ceil(seconds), ID_TIME - 1) + ID_MARGIN
         message_id = self._message_id if message_id is None else message_id
         mail = mail_of(self.name, content, message_id, self._cls, self.key, keep, asks)

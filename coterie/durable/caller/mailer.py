@@ -65,7 +65,8 @@ LAST_ATTEMPT: Final = 0.5  # A refused call gives up this many seconds before it
 # This many seconds before the deadline of a stored call, the mailer reads why the actor doesn't answer. With a short timeout, the mailer
 # does so after half of that timeout.
 INQUIRY: Final = 0.3
-# The mailer reuses the cause of an actor's delay for this many seconds, but only for calls that were sent before it read the cause.
+# After the mailer has read why an actor doesn't answer, it reuses that explanation for this many seconds. It does so only for calls that
+# were sent before the read.
 CAUSE_TIME: Final = 1.0
 MAX_CAUSES: Final = 256  # The mailer looks for the causes of delays of at most this many actors and keys at a time.
 RETRY_PAUSE: Final = 0.1  # A failed request is repeated after this many seconds.

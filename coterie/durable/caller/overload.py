@@ -22,7 +22,8 @@ MIN_DRAIN: Final = 0.1
 # A limit ends this many seconds after the latest slow or refused ask, or after that ask's timeout if the timeout is longer.
 HOLD: Final = 10.0
 SAMPLE_TIME: Final = 0.25  # This many seconds pass between two reads of the queues.
-MIN_STEPS: Final = 3  # A queue must have moved this many times before its measured rate counts.
+# A queue must have passed on asks in this many readings before its measured rate counts.
+MIN_STEPS: Final = 3
 MAX_STEPS: Final = 8
 STALL: Final = 1.0  # A queue that has not moved for this many seconds stands still, unless its calls are usually that slow.
 STALL_FACTOR: Final = 3  # A queue only stands still once its pause also exceeds this multiple of its longest recent pause.
@@ -56,7 +57,9 @@ class Gauge:
         # This is the longest recent time between two moves, in seconds. A standstill counts too: if it repeats, the calls are just slow.
         self._longest = 0.0
         self._began_at = math.inf  # Since this time, the queue has neither been empty nor stood still.
-        self._bound = 0.0  # The backlog that a single burst or a standstill has left stays below this length.
+        # A queue counts as growing once it is longer than this. The bound starts just above the longest backlog of the first `BURST_TIME`
+        # seconds, so that a single burst is not taken for overload.
+        self._bound = 0.0
         self._has_grown = False  # This flag says whether the queue has grown beyond `_bound`.
 
     def limit(self, seconds: float) -> int:
@@ -152,8 +155,8 @@ class Overload:
         if not key:
             return AskLimit(mailbox=whole) if whole else None
         own = gauge.limit(seconds) if (gauge := self._keys.get(key)) is not None else 0
-        # A key counts once in the line of keys that wait for a worker, however many asks it has. The keys take turns, so each key gets its
-        # share of the rate.
+        # `whole` limits the number of keys in line for a worker, but such a key may have any number of asks. So one key's asks need a limit
+        # too. The keys in line are served in rotation, so each key gets an equal part of `whole`.
         share = max(1, round(whole / self._line)) if whole and self._line else 0
         mailbox = min(own, share) or own or share
         return AskLimit(mailbox, line=whole) if mailbox or whole else None

@@ -132,7 +132,7 @@ class Classes:
         name = headers.get(CLASS_HEADER, "") if headers else ""
         if not self._members and name in ("", BYTES):
             return data if name or from_topic else ANY_JSON(data)
-        # In a mailbox, only plain data has no class name, so the plain types are tried first.
+        # A mailbox message without a class name is plain data, such as a dict or a number, so the plain types are tried first.
         if not name and not from_topic and "" in self._by_name:
             try:
                 return self._only_fitting(self._by_name[""], data)
@@ -194,7 +194,9 @@ class Classes:
             except InvalidRequest as error:
                 raise self._misfit(value, str(error)) from None
             return Encoded(limited("reply", data), {CLASS_HEADER: _ONLY_EXACT, EXACT_HEADER: ""})
-        with contextlib.suppress(InvalidRequest):  # If the reply has no exact form, the caller gets it converted, with a warning.
+        # The exact form is JSON with type tags. If the reply can't be written in that form, the caller gets the ordinary JSON, which may
+        # change the types of values, with a warning.
+        with contextlib.suppress(InvalidRequest):
             data = self._exact().write(value, outlasts_code=False).data
             if data != released.data or self._exact().uses_defaults:  # The exact form travels in a header, which callers of 0.6.0 ignore.
                 exact = "" if data == released.data else limited("reply", data).decode()

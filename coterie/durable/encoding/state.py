@@ -193,8 +193,8 @@ class StateCodec:
     def _whole(self, data: bytes, ignores_new: bool = False) -> object:
         state = self.decode(data)
         lost = self._exact.lost_paths(data, state)
-        # Even a reader that ignores new fields fails if the data also lacks a field of this type. That field may have been renamed, and its
-        # default would be wrong.
+        # Stored fields that the class lacks are an error, unless `ignores_new` is set. Even then they are an error if the class also has a
+        # field that the data lacks: that looks like a renamed field, whose stored value would be replaced by a default.
         if lost and (not ignores_new or lost_paths(self._exact.write(state, room=MAX_GROWN_STATE).data, data)):
             raise UndecodablePayload(f"it would lose the field {lost[0].removeprefix('.')!r:.200}")
         if self._noun == "row":  # Only rows need this check: a state stores its generated defaults, but a read of a row stores nothing.

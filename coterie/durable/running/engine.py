@@ -65,8 +65,8 @@ class Engine(Actor[Alarm]):
         self.has_format_10 = False
         # This flag is true once the cluster uses format 11, so that no node of 0.7.0 remains. The flag never changes back.
         self.has_format_11 = False
-        # Each read of the format can also clear `has_format_12`, because a client outlives the restore of an earlier backup. The rules of
-        # format 11 would confirm a step that has begun without a commit, but drop its result.
+        # This flag can become false again, since an operator may restore a backup of format 11 while this process runs. The flag must
+        # follow: under format 11, the cluster would drop the result of a step that has begun without a commit, and still confirm it.
         self.has_format_12 = False
         self.has_format_13 = False  # Each read of the format can also clear this flag, since an earlier backup may have been restored.
         self._watches_format = False

@@ -184,7 +184,8 @@ class Instance:
         Args:
             has_begun: Whether any attempt at its message has begun one.
         """
-        # A call without a stored message, such as `on_start`, is always admitted. If the start failed, no message could shrink the state.
+        # A call without a stored message, such as `on_start`, may always begin steps and asks. If a large state made `on_start` fail, the
+        # actor could never handle a message that shrinks the state.
         if not call.has_message:
             return
         # The budget for rows is checked before the first step, since a later `put` would fail with half of the work done.
@@ -405,8 +406,8 @@ class Instance:
         self.actor.record = None
         self._in_call = False
         call.release(None)
-        # If the class has no `on_start`, a start exposes nothing of the loaded state, so it doesn't rewrite the stored state. The previous
-        # version of the application can then still load that state.
+        # Loading may have changed the state, for example by adding defaults. If the class has no `on_start`, no code has seen those changes
+        # yet, so the start doesn't store them. The previous version of the application can then still load the stored state.
         shows = getattr(work.function, "__func__", None) is not pykka.Actor.on_start
         changed = self._stored is None or (shows and fits and state != self._stored)
         rows = () if call.rows is None else tuple(call.rows.changes.values())

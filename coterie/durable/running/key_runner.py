@@ -201,8 +201,8 @@ class KeyRunner(Tenure):
         if turn in self._taken:
             self._stop([self._taken.pop(turn)])
         elif self.over.done:
-            # After the runner's end, this instance is stopped directly. `_evict` has stopped the idle instances, and would scan all others
-            # for each call that ends.
+            # The runner has ended, and has already stopped its idle instances. So this instance is stopped directly: `_evict` would scan
+            # all instances again for each call that ends.
             turn.shed()
             self._stop([self._kept.pop(turn.key).activation])
         else:

@@ -126,8 +126,8 @@ class NamedRunner(Tenure, Performer):
         self._follow_failures()
         turn.flush()
         self.interrupt()
-        # A turn with nothing left to store counts as finished without a confirmation. The last replica to stop may just have got the turn,
-        # and has no quorum that could confirm its end.
+        # Once the instance has ended and nothing is left to store, the turn counts as finished, even if the cluster has not confirmed that.
+        # When all replicas stop, the last one may just have got the turn, and has no quorum for a confirmation.
         has_finished = self.ended.done and not turn.has_unstored_work
         if turn.committer.obstacle and not (turn.lost or has_finished):
             self.warn("store", f"can't store its work, and keeps trying: {turn.committer.obstacle}")

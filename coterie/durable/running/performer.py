@@ -243,7 +243,8 @@ class Performer:
         try:
             yield
         except BaseException as error:
-            # `Aborted` is only logged here, since a stop hook may raise the error of an earlier ask again.
+            # An interruption is raised again, except for `Aborted`, which is only logged. A stop hook may raise an old `Aborted` again, for
+            # example by reading the result of an earlier ask.
             if self._is_interruption(error) and not isinstance(error, Aborted):
                 raise
             self._warn("hook", f"failed while it stopped the instance{of_key(self._turn.key)}: {describe(error)}", error)
@@ -259,8 +260,8 @@ class Performer:
     def _record_of(self, message: Message) -> Record:
         topic = message.topic or MAILBOX + self._name
         headers = visible(message.headers)
-        # The identity header is hidden from the application. A call that passed the header on would give another message this message's
-        # stored outcomes.
+        # The identity header says which journal belongs to a message, so the application must not see it. If a call copied the header to a
+        # new message, that message would get this message's stored outcomes.
         if headers and IDENTITY_HEADER in headers:
             headers = {name: value for name, value in headers.items() if name != IDENTITY_HEADER} or None
         return Record(topic, seq_of(message), message.entry, message.time, self._turn.attempt, headers)

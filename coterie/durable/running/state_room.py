@@ -18,8 +18,8 @@ class WorkPhase(Enum):
 
     NONE = auto()  # The call has made no step or ask yet.
     BEGUN = auto()  # The call may make steps and asks, and its state may use the margin.
-    # Each step or ask of the call raises `StateFull`. If a later one could begin, a retry would be allowed the first one too, and take
-    # another branch.
+    # The call's first step or ask has raised `StateFull`, and so do all later ones. If a later one could begin, the limit would no longer
+    # apply to a retry, which would miss the first error and take another branch.
     REFUSED = auto()
 
 

@@ -347,4 +347,5 @@ class LocalActor(Generic[S]):
             self.enqueued.append(sent[1:])
         else:
             self.published.append((output.target, sent))
-        return False  # The node doesn't get the output, since a `LocalActor` is alone and no receiver exists.
+        # False keeps the message, task or record from being delivered, since a `LocalActor` runs alone and has no receivers.
+        return False

@@ -25,7 +25,8 @@ class Origin(NamedTuple):
     # The wall clock had run on by this many milliseconds when the timer was set, so the timer may fire that much early. Without this slack,
     # `advance("1d")` would just miss `at=datetime.now() + one_day`.
     slack: int = 0
-    # This field counts how many timers in a row have set a timer that was due at once, although its time lay ahead by the wall clock.
+    # This field detects an endless loop of timers. It counts the ticks in a row that have set a timer which the test's clock fires at once,
+    # although a real cluster would have waited for it.
     stalls: int = 0
 
 
@@ -50,7 +51,8 @@ class LocalClock:
         # The test has moved the wall clock only if both values have changed: a frozen clock keeps its time, and a running clock keeps its
         # shift.
         if wall != self._wall_seen and abs(wall_shift - self._wall_shift) > JITTER:
-            # A test that calls `advance` and also moves the wall clock means the same time span, so the span doesn't count twice.
+            # If the test has called `advance("1h")` and then moves the wall clock by an hour too, it means the same hour. The wall clock
+            # has then only caught up, so the hour must not be added again.
             has_caught_up = self._wall_seen < wall <= self.now + self._shift
             self._shift = self._shift if has_caught_up else wall - self.now
             self._wall_began = wall
@@ -98,8 +100,8 @@ class LocalClock:
         if change.at + self._shift <= wall:
             return Origin(self._step_began)
         progress = change.at - self._ringing_due
-        # The wall clock's drift counts only for times that may stem from it. A short step from `self.node.now()` is progress, however slow
-        # the machine is.
+        # The real time that the test has taken (`drift`) matters only if the timer's time may come from the wall clock. A time computed
+        # from `self.node.now()` is progress even if it is only slightly later, however slow the machine is.
         drift = max(0, wall - cause.wall) if is_from_wall or cause.slack else 0
         stalls = cause.stalls + 1 if progress <= drift else 0
         return Origin(self._step_began, max(slack, cause.slack), stalls)

@@ -105,11 +105,14 @@ class LocalRunner:
         self._task: asyncio.Task[object] | None = None  # This field holds the asyncio task of a coroutine's call while that call runs.
         self._waking: asyncio.Task[None] | None = None
         self._began = 0.0  # The latest call began at this time of `time.monotonic`, in seconds.
-        self._patience = 0.0  # A pause of up to `ORDER_WAIT`, in which a turn holds back an outcome, lasts this many real seconds.
+        # A replay may hold an outcome back for up to `ORDER_WAIT` seconds to keep the earlier order. In a test, such a pause is cut to this
+        # many real seconds.
+        self._patience = 0.0
         self._takeovers = 0
         # This error says why the current call can't read a row. In a cluster, the error would stop the key.
         self._unreadable: Exception | None = None
-        # If true, `hand_over` must end the call, since the call has passed the point of `repeat_after`, or its callee is stuck.
+        # If true, `hand_over` must end the call as if its process had died. Either the call has passed the ask or step that the test has
+        # chosen with `repeat_after`, or its callee is stuck.
         self.must_repeat = False
         self.stuck: BaseException | None = None  # This field holds the error of the latest attempt, if no further attempt follows at once.
         self.gives_up_at: int | None = None  # When `LocalNode.passed` reaches this value, a wait of the stuck message raises `GaveUp`.
@@ -318,8 +321,8 @@ class LocalRunner:
         if moment == self.turn.give_up_at:
             self._waking = asyncio.create_task(self._give_up(moment), context=Context())
         elif moment <= self._now + ORDER_WAIT:
-            # A pause that the turn has extended lasts its real seconds. In a longer pause, a call that polls a row would always earn the
-            # next extension.
+            # If the turn has extended the pause to make up for reads of rows, the pause lasts exactly that long. In a longer pause, a call
+            # that polls a row would read again, and so earn one extension after another.
             seconds = moment - self._now if moment == self.turn.extended_until else self._patience
             self._waking = asyncio.create_task(self._wake(moment, seconds), context=Context())
 

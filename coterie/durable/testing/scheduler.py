@@ -125,7 +125,8 @@ class Scheduler:
 
     async def _fire_timers(self, end: int) -> bool:
         """Move the clock. Returns True if it has stopped for a `give_up_after`."""
-        known = len(self.node.errors)  # Only errors after this point can stop the clock, so an actor that is still stuck doesn't stop it.
+        # Only new errors stop the advance of the clock. An actor that was already stuck before doesn't stop it.
+        known = len(self.node.errors)
         stop = self._next_give_up(end)
         for party, name in self.node.advance_to(stop or end):
             # The timer gets a new rank, so that its next tick follows the timers that are set by now.
@@ -331,7 +332,7 @@ class _ScheduledRunner(LocalRunner):
     def flush(self) -> None:
         super().flush()
         waiting = [asked for asked in self._unsent if not asked.reply.done]
-        # An ask without an id is not sent yet. A repeated call holds back an ask that matches no stored ask.
+        # An ask without an id stays in `_unsent`. A retried call gives an ask no id while it matches no ask in the journal.
         self._unsent = [asked for asked in waiting if not asked.ask.id]
         for asked in waiting:
             ask = asked.ask

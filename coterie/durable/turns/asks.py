@@ -66,7 +66,8 @@ class WaitPhase(Enum):
     """Where a wait stands. It may skip phases, and never reopens once it is HELD."""
 
     NEW = auto()  # No turn has accepted the wait yet. A wait that a turn refuses gets an error, and stays NEW.
-    # The ask matches no stored ask, so it has no id and is not sent. Other tasks may yet use up the stored asks of its method.
+    # The journal has asks to this method that the retry has not made yet, but with other arguments. So this ask has no id and is not sent.
+    # It can go on if other tasks of the call make those stored asks.
     UNMATCHED = auto()
     # An earlier attempt has cancelled this wait. The wait does nothing until the call cancels it again, or the time for that has passed.
     POSTPONED = auto()
@@ -110,8 +111,10 @@ class Wait:
     """
 
     gate: OutcomeGate | None = None
-    _read_time = 0.0  # The gate's `busy_time`, in seconds, at the latest call of `take_read_time`.
-    deferred_time = 0.0  # The total seconds of deferred errors, as `DeferredErrors.take_time` last saw them for this wait.
+    # The seconds for which the call had been reading rows (`gate.busy_time`) when `take_read_time` last ran.
+    _read_time = 0.0
+    # The total seconds for which `DeferredErrors` had held errors back when its `take_time` last ran for this wait.
+    deferred_time = 0.0
     mark_id = b""
     error: BaseException | None = None
 

@@ -84,9 +84,8 @@ class Batch(msgspec.Struct, eq=False):
         """Complete the notes, and return the asks. Call it once, when the batch leaves."""
         if not self.begun:
             return ()
-        # A call can time out on an ask and end while the ask still waits in this batch. The end of a message frees its journal, by which
-        # the cluster recognizes the asks of earlier attempts. An ask that is stored after the message's end would be sent a second time. So
-        # the batch sends only the waits that are still open.
+        # Only waits that are still open are sent. A call may time out on an ask and end while that ask is still in this batch. The end of
+        # the message frees its journal, so the cluster could not tell that an earlier attempt has sent the ask, and would send it again.
         self.begun = [wait for wait in self.begun if wait.is_open and not wait.mark_id]
         asks = [wait for wait in self.begun if isinstance(wait, Asked)]
         self.notes().steps = [wait.step for wait in self.begun if isinstance(wait, StepStart)]

@@ -21,10 +21,11 @@ class DeferredErrors:
         self._deliveries: dict[Beginning, tuple[Wait, Callable[[], object]]] = {}
         # A wait whose stored outcome is on its way to the call. The errors stay deferred until that outcome has arrived.
         self._awaited: Wait | None = None
-        # The wait that will report `Calm` once the call's tasks have had time to react. Its error is deferred, so its event loop still
-        # runs.
+        # This wait sends the event `Calm` once the call's tasks have had time to react to their outcomes. It is a wait whose error is held
+        # back: its task is still waiting, so its event loop still runs.
         self._reporter: Beginning | None = None
-        self._is_disturbed = False  # Whether the call has got a stored outcome since `Calm` was last requested.
+        # Whether the call has got an outcome from the journal since `Calm` was last requested. Its tasks then need more time to react.
+        self._is_disturbed = False
         self._seconds = 0.0  # The total seconds during which any error was deferred.
         self._counted_at: float | None = None  # The time up to which `_seconds` is counted, or None while no error is deferred.
 
@@ -74,7 +75,7 @@ class DeferredErrors:
             return
         self._reporter = next(reversed(self._deliveries))
         self._is_disturbed = False
-        # Without `request_calm`, the task has just left its wait, and a call of `deliver` follows.
+        # `request_calm` is None if the task has just stopped waiting. No request is needed then, because `deliver` is about to be called.
         if (request_calm := self._reporter.request_calm) is not None:
             request_calm()
 
@@ -95,7 +96,8 @@ class DeferredErrors:
             self.deliver_all()
 
     def _is_coming(self, wait: Wait) -> bool:
-        # An EARLY outcome doesn't count as coming, because it may wait for work that follows a deferred error.
+        # An EARLY outcome is not waited for. It comes only after other outcomes, and those may need a task to get its deferred error first,
+        # so each would wait for the other.
         if wait.phase not in (WaitPhase.PENDING, WaitPhase.HELD):
             return False
         stored = self._replay.stored.get(wait.id)

@@ -152,7 +152,7 @@ class FinishingWaits(Waits):
     def _meet(self, wait: Beginning, mark: Recorded, is_closing: bool) -> None:
         kind = mark_of(mark)
         assert kind is not None
-        # A stored failure (mark) without an outcome was forgotten by `_proceed` or `_forgetting_mark`, so the wait begins anew.
+        # A mark without an outcome means that an earlier attempt has dropped this failure, so the ask or step is tried again.
         if not mark.size:
             if kind is MarkKind.TIMED_OUT:
                 self._order.expect_skips()
@@ -164,7 +164,8 @@ class FinishingWaits(Waits):
             self._postpone(wait, mark.took, is_closing)
             return
         if (later := self._replay.stored.get(wait.id)) is not None and was_got(later) and not later.digest:
-            # The stored outcome belongs to a later use of the same name, so it stays available for that use.
+            # The journal has both a failure and a result for this step's name, as when a loop has tried the step again. This try gets the
+            # failure, so the result stays available for the later try.
             self._replay.unused[wait.id] = later
         self._replay.unused.pop(mark.id, None)
         self._take_id(wait, mark.id)
@@ -201,8 +202,9 @@ class FinishingWaits(Waits):
         failure = self._failures.remove(wait)
         self._replay.unused.pop(failure.id, None)
         self._replay.stored.pop(failure.id, None)
-        # An ask stays final, so a failed callee stays failed. The ask keeps a mark without an outcome, or `_was_left` would take it for an
-        # ask that an earlier attempt has stopped waiting for.
+        # The stored cancellation has not come again, so a step's mark is removed. An ask stays final, so that a failed callee doesn't run
+        # again. It keeps an empty mark, since `_was_left` takes a final ask without a mark for an ask that an earlier attempt has
+        # abandoned.
         mark = self._failures.mark_for(failure, None)
         self._note_marks([mark._replace(kind=MarkKind.INTERRUPTED) if isinstance(wait, Asked) else mark])
         self._table.move(wait, WaitPhase.PENDING)
@@ -280,7 +282,8 @@ class FinishingWaits(Waits):
         self._steps.store(wait, outcome._replace(target=failure.kind.value), self._failures.mark_for(failure, outcome, seconds))
 
     def _committed(self, wait: Wait, outcome: Output) -> None:
-        # The cluster completes the outcome of an ask's or a guard's mark, so that outcome must be read back.
+        # For an ask or for `refuse_cancel` (a `Guard`), the cluster has the last word on the stored outcome. It adds the callee's latest
+        # error to `GaveUp`, for example. So the outcome must be read back.
         if isinstance(wait, Asked | Guard):
             self._turn.read_outcome(wait)
         else:
@@ -409,7 +412,8 @@ class FinishingWaits(Waits):
             return
         if (kind := MarkKind.GAVE_UP if self._is_overdue else self._reason_to_end(wait)) is None:
             return
-        # The wait already has a deferred error, which ends it. The other deferred errors must then wait until that failure is stored.
+        # The wait has already failed, and its error was only held back. That error is delivered now, and ends the wait. The errors of other
+        # waits stay held back until this failure is stored.
         if wait in self._deferred:
             # If the attempt has failed, `_advance` delivers all deferred errors instead, without a recursion for each.
             if self.failure is None:
@@ -533,7 +537,8 @@ class FinishingWaits(Waits):
         """Make the callees' refusals final, so that a retry gets them again."""
         if self._refused:
             self._turn.batch().notes().got.append(Got(*self._place, self._refused, True))
-            # The refusals are not why the message fails, so its error text must not call them final.
+            # The message fails for another reason than these refusals. They are taken off the list of errors, so that the message's error
+            # text doesn't name them as final errors.
             self._outcomes.forget_errors(self._refused)
 
     def forget_failures(self, error: BaseException) -> str:
@@ -542,7 +547,9 @@ class FinishingWaits(Waits):
         failures, is_guess = self._failures.forget(error)
         answered = [each for each in failures if is_guess and self._may_have_late_error(each.wait)]
         self._note_marks([self._failures.mark_for(each, None) for each in answered + self._failures.unbound()])
-        if answered:  # The asks that may have got a late error stay final, so none of their callees runs again.
+        # The callees of these asks may have failed after the call had stopped waiting. The next attempt gets their stored answers, and none
+        # of the callees runs again.
+        if answered:
             self._turn.batch().notes().got.append(Got(*self._place, [each.wait.entry_id for each in answered], False))
         done = set(answered)
         self._try_again([each for each in failures if each not in done])
@@ -551,12 +558,13 @@ class FinishingWaits(Waits):
     def _may_have_late_error(self, wait: Beginning) -> bool:
         stored = self._replay.stored.get(wait.entry_id)
         has_answer = isinstance(wait, Asked) and stored is not None and stored.size > 0
-        # A journal of format 12 has no age, and doesn't say whether an answer is an error. So any answer may be an error there.
+        # `age` is None for a journal read in format 12, which doesn't say whether an answer is an error. So any answer may be an error
+        # there.
         return has_answer and (wait.entry_id in self._replay.late or self._replay.age is None)
 
     def _forgetting_mark(self, failure: Failure) -> Mark:
-        # The stored order still has the steps that followed an earlier timeout. If waiting for those steps has caused this failure, it
-        # would do so in each attempt. The kind TIMED_OUT tells the next attempt to skip them sooner.
+        # Suppose that this wait timed out only because the replay held an outcome back, waiting for steps that an earlier attempt ran after
+        # its own timeout. That would recur in each attempt. So an empty TIMED_OUT mark tells the next attempt to wait less for such steps.
         mark = self._failures.mark_for(failure, None)
         return mark._replace(kind=MarkKind.TIMED_OUT) if failure.was_delayed else mark
 

@@ -33,7 +33,8 @@ READ_PAUSE: Final = 0.1  # This many seconds pass between two reads that ask the
 # Keys for which an actor waits may load even without room, up to this many bytes after each read. The key that exceeds this amount still
 # loads.
 OVERDRAFT: Final = 256 << 10
-# While a key with an ask lacks a slot, this many deferred keys go back after each read. Two are needed, since asks get every other grant.
+# If a key for which a caller waits gets no slot, the worker gives this many deferred keys back to the cluster after each read. Two are
+# needed, since only every second grant goes to a key with a waiting caller.
 MAKING_WAY: Final = 2
 NEWEST_SHARE: Final = 0.125  # The latest grant has this weight in the moving average of message sizes.
 
@@ -182,7 +183,9 @@ class KeyMemory:
             elif turn.key in keys:
                 self._awaited.add(turn)
                 self._asked[turn] = None
-            elif self._avoids(turn):  # This key can't load while so many calls wait, and a callee may need its slot.
+            elif self._avoids(turn):
+                # The key would run a method whose waiting calls already fill their share of memory. It goes back to the cluster, since a
+                # callee of those calls may need its slot.
                 self._owner.refuse(turn)
         if demand.has_awaited_in_line or demand.has_asked_in_line:
             self._make_way(self._awaited if demand.has_awaited_in_line else self._asked)

@@ -223,7 +223,9 @@ class KeyTurn(Turn):
         """Abandon the call at this read. It could catch an error, and assume no row."""
         self._obstacle = self._obstacle or obstacle
         self._reads.add(read)
-        self.version = -1  # The call may swallow even `Abandoned`, so an invalid version keeps later turns from using this instance.
+        # The call may catch even `Abandoned`, and go on changing its instance. No stored state has the version -1, so no later turn reuses
+        # this instance.
+        self.version = -1
         self.close()
         # A running step would run twice if it were cut off, so `flush` abandons the call after that step.
         if self._waits is not None and self._waits.runs_step:

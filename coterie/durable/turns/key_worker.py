@@ -100,8 +100,8 @@ class _Capacity(NamedTuple):
     """The keys that a worker offers to take. See `KeyCommits`."""
 
     slots: int  # The number of keys that the cluster may grant to the worker at a time. This includes keys that run no call at present.
-    # The worker takes a message for these methods only if another actor waits for its key. An empty tuple means all methods, and None means
-    # no restriction.
+    # The worker has too many waiting calls of these methods. It takes a further message for them only if another actor waits for that key.
+    # An empty tuple means all methods, and None means no restriction.
     avoided: tuple[str, ...] | None = None
     keeps_outcomes: bool = False
     reads: int = 0
@@ -261,7 +261,9 @@ class KeyWorker:
             return
         if self._phases[turn] in _IN_CALL:
             turn.take_cancels(cancels)
-        else:  # The key goes back to the cluster. Its next grant marks the removed messages, and reads the journal again.
+        else:
+            # No call runs, so the key simply goes back to the cluster. Its next grant shows which messages are cancelled, and the next turn
+            # reads the journal again.
             self._give_back(turn)
 
     def lose(self, why: str) -> None:
@@ -307,8 +309,8 @@ class KeyWorker:
         elif before is KeyPhase.PREPARING and turn.has_message and not turn.is_suspect:
             self._queue(turn)
         elif before is KeyPhase.PREPARING and turn.has_message:
-            # A message suspected of killing a process waits for a slot without a time limit, since giving its key back would withdraw its
-            # stored attempt.
+            # A message suspected of killing a process has just had its attempt recorded in the cluster. Giving its key back would undo that
+            # record, so the key waits for a slot without a time limit.
             self._move(turn, KeyPhase.READY)
             self._in[KeyPhase.READY].move_to_end(turn, last=False)
         elif before not in _IN_CALL:
@@ -528,7 +530,9 @@ class KeyWorker:
         delayed = len(self._in[KeyPhase.PREPARING]) + len(self._later) + (len(self._unsent) if lacks_space else 0)
         slots = self._terms.concurrency + self._ahead + len(self._in[KeyPhase.WAITING]) + min(delayed, MAX_DELAYED)
         slots = min(slots, self._staying + (len(self._unsent) if lacks_space else 0) + self.memory.further_grants)
-        if not lacks_space:  # One command fills all free slots. So the worker offers only `_pace.step` slots beyond the keys that it keeps.
+        # The cluster fills all free slots in one command, and a large command is slow. So the worker offers only `_pace.step` slots beyond
+        # the keys that it keeps.
+        if not lacks_space:
             slots = min(slots, self._staying + self._pace.step)
         has_format_11 = self._around.has_format_11()
         reads = NEWEST_FORMAT if self._around.has_format_13() else 0
@@ -617,7 +621,8 @@ class KeyWorker:
             self.committer.back_off()
         refused = set(result.places) if isinstance(result, Declined) else ()
         for place, each in enumerate(sent):
-            # The key's grant has ended. The cluster also refuses a repeat of a grant's last batch, but that turn is over anyway.
+            # The cluster has refused this batch because the key's grant has ended. That also happens if the grant's last batch was stored
+            # and is sent again, but then the turn is over anyway.
             if place in refused:
                 self._lose_turn(each.turn, TAKEN)
             else:

@@ -52,7 +52,8 @@ class NamedTurn(Turn):
             self._pause(record.retry, min(record.retry_at - wall, record.retry.pause / 1000))
         self._begun.update(record.begun)
         self._paused_at = 0.0  # The time at which an operator paused the actor, or 0 if it is not paused.
-        self._rests = 0.0  # The value of `_paused_at` for which a batch has already reported that no call runs.
+        # A paused actor reports once that its last call has ended. This is the `_paused_at` of the pause for which it has done so.
+        self._rests = 0.0
         self._skips_before = record.skips_before
         self._name = record.name
         self._topics = topics
@@ -60,7 +61,9 @@ class NamedTurn(Turn):
         self._starting = True  # This is True until the first call, `on_start`, has ended.
         self._condition: Condition | None = None  # The condition that the status shows. It is None until the first call has ended or hangs.
         self._running_since = 0.0  # The time from which a hang is measured. It is valid only while a call is RUNNING.
-        self._alone: list[Output] = []  # The outputs that were sent outside any call. They wait here until the current call has ended.
+        # The messages, records and tasks that were sent by code that belongs to no call, such as a thread that the actor has started. If a
+        # call is running meanwhile, they wait here until it has ended, so that they don't overtake its effects.
+        self._alone: list[Output] = []
 
         self._last = record.handled  # The `seq` of the latest handled message of the mailbox.
         self._fetch_at: float | None = -math.inf  # The time of the next fetch, or None while a fetch is under way.
@@ -68,16 +71,18 @@ class NamedTurn(Turn):
         self.committer = Committer(around.ports)
         # The command for the batch in `_storing`. It is kept because a repeat must be the same command.
         self._sent: Checkpoint | None = None
-        # This is False if the latest checkpoint looked like a checkpoint of 0.7.0. The node then withholds some messages.
+        # This is False if the latest checkpoint lacked the fields of format 11. The node then takes this process for version 0.7.0, which
+        # can't read journals, and may withhold messages that have one.
         self._is_known_as_new = True
         self._has_named_format = True  # This is False if the latest checkpoint named no format, like a checkpoint of 0.9.0.
-        self._began = record.revision  # The actor's revision when this turn began. Timers up to this generation were set by earlier turns.
+        # The actor's revision when this turn began. A timer that was set at this revision or before comes from an earlier turn.
+        self._began = record.revision
         self._revision = record.revision  # The revision of the last stored checkpoint.
         # The revision of the last checkpoint that changed the stored topic positions. The turn's first checkpoint counts too, since it
         # stores the turn's token with them.
         self._moved = 0
-        # This pair is a mailbox `seq` and a revision. Once the message with that `seq` is handled, no outdated message remains of the
-        # timers that were changed up to that revision.
+        # This pair, a mailbox `seq` and a revision, says when the turn may forget changes of timers. Once the message `seq` is handled, the
+        # mailbox has no old tick of any timer that was replaced or cancelled up to that revision.
         self._outdated: tuple[float, int] | None = None
 
     # -- calls ------------------------------------------------------------------------------------------------------------------
@@ -181,8 +186,8 @@ class NamedTurn(Turn):
         if not message.topic:
             self._last = message.seq
         elif has_identity(message) and not self._needs_no_call(message):
-            # The cluster's rules don't see the headers of a topic's records, so the commit must name the identity of the message that has
-            # ended.
+            # This topic record may have a journal, which the cluster must free now. The journal's id is in the record's headers, which the
+            # replicated rules can't see, so the commit names it.
             self.batch().notes().ended.append(Identity.of(message)[:2])
         if message.missed and not self._predates_actor(message):
             self.batch().missed += message.missed

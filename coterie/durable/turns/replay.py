@@ -55,8 +55,8 @@ class Replay:
     @classmethod
     def of_page(cls, call: tuple[str, ...], page: JournalPage, now: float) -> Replay:
         replay = cls(call, page.entries or ())
-        # A page of format 12 doesn't say which callees have failed. So until the upgrade ends, no answer counts that came after its caller
-        # gave up.
+        # A page without `age` comes from a cluster in format 12, and doesn't say which callees have failed. So each ask that the call has
+        # gone on from after an error or a timeout is treated as if its callee had not answered yet.
         if page.age is None:
             replay.late = {each.id: None for each in replay.stored.values() if each.is_final}
         else:

@@ -14,10 +14,13 @@ from coterie.durable.turns.replay import Replay, describe_wait, was_got
 if TYPE_CHECKING:
     import asyncio
 
-ORDER_WAIT: Final = 2.0  # A coroutine that runs again may take this many seconds to make its next stored ask, while early outcomes wait.
+# A replay gives a coroutine its outcomes in their first order, and holds back those that come "early". It waits at most this many seconds
+# for the coroutine to make the ask whose outcome is next.
+ORDER_WAIT: Final = 2.0
 # An early outcome waits no longer than it took in the first attempt, or a timeout of the call could fire that didn't fire then.
 LEAST_ORDER_WAIT: Final = 0.25  # However fast its first attempt was, an early outcome may wait this many seconds.
-# These seconds replace LEAST_ORDER_WAIT once the call has skipped an outcome, because the call may skip a whole loop.
+# Once a replay has given up waiting for one stored ask, this many seconds replace LEAST_ORDER_WAIT. The call may be leaving out a whole
+# loop of asks, and the waits for them would add up.
 SKIPPING_WAIT: Final = 0.01
 
 
@@ -134,7 +137,8 @@ class ReplayOrder:
         """Return when the call has had enough time to make its next stored ask."""
         while self._limits and self._limits[0][1] not in self._early:
             heapq.heappop(self._limits)
-        # A call with a postponed wait has not stalled, since that wait's task will go on after its expected cancellation.
+        # `ORDER_WAIT` doesn't run out while a wait is POSTPONED. The call is expected to cancel that wait as it did before, and the wait's
+        # task may then make the next stored ask.
         still_at = math.inf if has_postponed else self._moved_at + ORDER_WAIT
         if self._limits:
             return max(self._got_at + self._least_wait, min(self._limits[0][0], still_at))

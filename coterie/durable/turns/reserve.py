@@ -17,7 +17,8 @@ MAX_AHEAD: Final = 2048  # The reserve holds at most this many keys.
 MAX_RATE: Final = 5120
 GROWTH: Final = 8  # The reserve holds at most this many keys for each turn that has just ended.
 RETURN_AFTER: Final = 0.25  # A key waits at least this many seconds for a slot before it goes back to the cluster.
-SAMPLES: Final = 3  # The commit time is the fastest of this many recent commits, so a single stall changes nothing.
+# The commit time is the fastest of this many recent commits, so a single slow commit changes nothing.
+SAMPLES: Final = 3
 # Only a command with at most this many keys can raise the measured commit time. A larger command may be slow because of its size, which a
 # larger reserve would only increase.
 SMALL_COMMAND: Final = 32

@@ -82,7 +82,9 @@ class Runs:
             self._effects = None, rows, deletes, outputs
         elif self._has_values:
             self._effects = cut(state), rows, deletes, outputs
-        else:  # The number of rows is left out, because a number without a state would say that the state is unchanged.
+        else:
+            # The report omits the new state, so it gives None for the number of rows too, which means "effects unknown". With a number
+            # there, a reader would take the missing state for an unchanged state.
             self._effects = None, None, deletes, outputs
 
     def note_timers(self, changes: Iterable[TimerChange]) -> None:

@@ -32,7 +32,8 @@ class Failure(msgspec.Struct, eq=False):
     kind: MarkKind
     is_binding: bool  # Whether an ask or a step may have followed the failure, so that later attempts must meet the failure again.
     error: BaseException | None = None  # The error object that the call has got.
-    # If the wait's task was cancelled through a parent task, this is the error that the parent has got, which stands for this failure.
+    # When `asyncio.timeout` cancels a `gather`, each inner task gets its own `CancelledError`, and the outer task gets another. This is the
+    # outer task's error. If the call fails because of it, that counts as failing because of this wait.
     stand_in: BaseException | None = None
     # Whether the failure is a cancellation that has ended its task, perhaps by a task group after another wait has failed.
     has_ended_task: bool = False
@@ -54,7 +55,9 @@ class StoredFailures:
         # The failures that no ask or step has followed yet. Each maps to its journal entry if that entry has yet to be stored.
         self._recent: dict[Failure, Mark | None] = {}
         self._cancelled: dict[Failure, Cancelled] = {}  # The cancellations since the latest call of `note_going_on`.
-        self._claimed: dict[int, Failure] = {}  # The failures that may have a `stand_in`, by the `id()` of their own error.
+        # The cancelled waits for which `note_going_on` has guessed a `stand_in`, by the `id()` of the wait's own `CancelledError`. If the
+        # call later handles that very error, the wait had its own timeout, and the guess is withdrawn.
+        self._claimed: dict[int, Failure] = {}
         self._beside_lasting: set[Wait] = set()
         self.has_only_replayed = True
 
@@ -128,7 +131,9 @@ class StoredFailures:
         if not (self._cancelled or self._claimed):
             return
         causes = list(causes_of(handled))
-        for cause in causes:  # A wait with its own timeout must not be attributed to the timeout of another task.
+        # If the handled error comes from a wait's own cancellation, that wait had its own timeout. So the earlier guess that another task's
+        # timeout has cancelled it (`stand_in`) was wrong.
+        for cause in causes:
             if (claimed := self._claimed.pop(id(cause), None)) is not None:
                 claimed.stand_in = None
         for failure, event in self._cancelled.items():
@@ -159,12 +164,12 @@ class StoredFailures:
         older = [each for each in self._met.values() if each.kind in _OLDER and each.error is not None]
         causes = set(map(id, causes_of(error)))
         if passed_on := [each for each in older if id(each.error) in causes or id(each.stand_in) in causes]:
-            # The class's timeout may cancel a wait that expects its stored cancellation. The call has not passed that cancellation on, so
-            # it stays stored.
+            # The failures that have caused the call's error are tried again. The exception is a failure that later work may depend on, if
+            # the error is the class's timeout: that timeout has only hit the wait during its replay, so the failure stays stored.
             return [each for each in passed_on if not (each.is_binding and is_overtime(error))], False
-        # If the attempt has only replayed, each further attempt would end in the same way. The call may have raised its own error in place
-        # of a stored failure, or it may have a bug after its refund. So forgetting the failures is a guess, on which programs of earlier
-        # versions rely. Those programs never have a FINAL failure, so such a failure rules the guess out.
+        # An attempt that has only replayed its journal would fail like this for ever. The call may have turned a stored failure into its
+        # own error, so we guess that the failed waits should run again, as programs for earlier versions expect. It may instead have a bug
+        # after its refund. Those programs never have a FINAL failure, so such a failure rules the guess out.
         has_final = any(mark_of(each) in FINAL for each in self._replay.stored.values())
         if self.has_only_replayed and not (has_final or is_deliberate(error) or is_unstorable(error)):
             return self._worth_another_try(older), True

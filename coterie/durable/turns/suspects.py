@@ -105,7 +105,8 @@ class Suspicion:
         """Return when to call `flush`, given the asks of the current call."""
         if waits is None or not waits.open:
             return math.inf if self.has_applied else self._not_before
-        if self.has_applied:  # The call has continued with some of its outcomes, or is about to.
+        # The suspect has requested or got permission to run, so its call has continued with some of its outcomes, or is about to.
+        if self.has_applied:
             return math.inf if waits.held else waits.released_at + RUN_TIME
         # A suspect that waits can't be blamed for a death, so it gets its outcomes only after a new attempt is stored. The suspect requests
         # that with its first outcome, since waiting for the others could let a timeout of the call expire.
@@ -121,8 +122,8 @@ class Suspicion:
             self._ports.when_done(admission.granted, partial(self._admitted, admission, attempt))
         elif waits is not None:
             waits.released_at = self._ports.now()  # This restarts RUN_TIME, so that the suspect checks again later.
-            # The suspect makes way only if another suspect waits. Otherwise a death should count, since the call may need no further
-            # answer.
+            # The suspect gives up its permission to run only if another suspect waits for it. Otherwise it keeps the permission, so that a
+            # death counts against it: the call may be running on without its remaining answers.
             if self._admission.others_wait():
                 self.make_way(waits, message)
 

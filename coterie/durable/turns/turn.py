@@ -222,7 +222,8 @@ class Turn:
         self._fresh_until = -math.inf  # Until this time, a step may begin without a commit of its own.
         self._state_bytes = stored.state_bytes or 0
         self._timers = ChangedTimers()
-        # The reports about attempts, for the actor's history. Without a history, `_reports` creates this object on demand.
+        # This object collects the reports about attempts for the actor's history. If the class keeps no history, `_reports` creates the
+        # object only when it is needed.
         self._runs = Runs(has_values=True) if around.history else None
 
     # -- calls of the actor -----------------------------------------------------------------------------------------------------
@@ -361,8 +362,8 @@ class Turn:
         for change in effects.timers:
             batch = self.batch()
             before = batch.timers.get(change.name)
-            # The cluster sees only a timer's last change in a batch. So that change must say whether an earlier change has ended the
-            # timer's period.
+            # The cluster sees only a timer's last change in a batch. If a periodic timer was cancelled and then set again as before, it
+            # would look unchanged, and keep its old due time. So `anew` tells the cluster to start the period again.
             batch.timers[change.name] = change._replace(anew=True) if before and (before.anew or before.period != change.period) else change
             batch.size += len(change.data or b"") - (len(before.data or b"") if before else -len(change.name))
             self._timers.note(change, batch.revision)
@@ -451,7 +452,8 @@ class Turn:
         self._begun.discard((message.topic, message.seq))
         if self._suspicion is not None:
             self._suspicion.clear()
-            # Any message of the first fetch may have killed the process, but no later message. So the suspicion ends with that fetch.
+            # The previous process may have died on any message of this turn's first fetch, but on no later message. So the suspicion ends
+            # once those messages are handled.
             if not self._messages:
                 self._suspicion = None
         if message.topic:
@@ -603,7 +605,8 @@ class Turn:
                 self._move_past()
                 self._skip()
             elif journal is None and self._around.finish and self._suspicion is not None and self._suspicion.deaths:
-                # Only the missing journal shows that the suspected message has begun no ask or step, so it may now fail for good.
+                # The message is suspected of killing processes. With `finish`, it may become a dead letter for that only if it has begun no
+                # ask or step, and the missing journal has just shown that it has not.
                 self._blame(self._messages[0], self._suspicion.deaths)
                 self._skip()
         else:

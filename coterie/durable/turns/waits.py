@@ -498,8 +498,8 @@ class Waits:
             return
         is_reading = any(wait.gate is not None and wait.gate.is_busy for wait in self.open)
         if self.held or self._order.is_next_under_way or is_reading:
-            # Nothing is skipped, since the call didn't cause the delay. The call lacks permission to resume, or the event loop or the node
-            # is slow.
+            # The replay keeps waiting for the stored asks, since the delay is not the call's fault. The call lacks permission to resume, or
+            # the event loop or the node is slow.
             pass
         elif self._order.has_early:
             self._order.skip_missing()

@@ -27,9 +27,12 @@ class Queue(NamedTuple):
 
 
 class Queues(NamedTuple):
-    whole: Queue  # The asks of the whole actor. For a class with keys, they count as waiting only while keys with asks wait for a worker.
+    # The queue of all asks to the actor. For a class with keys, it counts as empty unless some key with an unanswered ask waits for a
+    # worker.
+    whole: Queue
     keys: dict[str, Queue]
-    line: int = 0  # The number of keys with asks that wait for a worker.
+    # The number of keys that wait for a worker and have an ask in their mailbox.
+    line: int = 0
 
 
 _REQUEST: Final = msgspec.msgpack.Decoder(tuple[str, Annotated[list[str], msgspec.Meta(max_length=MAX_KEYS)]])

@@ -24,7 +24,8 @@ class Sample(NamedTuple):
 
     time: float
     record: ActorRecord
-    in_line: int = 0  # The number of keys with asks that wait for a free slot.
+    # The number of keys that wait for a free slot and have an ask in their mailbox.
+    in_line: int = 0
     grants: frozenset[object] = frozenset()  # The oldest grants of each worker.
     is_held_up: bool = False  # This is true if a key is stuck, or has waited long for another actor.
 

@@ -162,6 +162,7 @@ def _cancels_in(table: ActorTable, party: Party, grant: int, count: int) -> Canc
         size += size_of(waiting.message)
         if size >= 2 * PAGE_BYTES:
             break
-    # Only the first message matters here: a message with a journal runs only once the end of all earlier messages is stored.
+    # Only the first message is checked for a request to cancel it. Such a request concerns a message with a journal, and that message runs
+    # only when it is the first in the stored mailbox.
     requested = [each[:2] for each in map(Identity.of, messages[:1]) if table.journals.is_cancel_pending(party, each)]
     return Cancels(party.key, grant, [each.seq for each in messages if removed_at(each)], requested)

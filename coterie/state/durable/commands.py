@@ -54,7 +54,8 @@ ERROR_DETAILS: Final = "\x1fe"  # This header of an error reply holds the error'
 SKIPPED: Final = "an operator has skipped the message"
 SAME_NAMES: Final = "keep the keys, the methods and the names of steps the same in each attempt, as with self.node.uuid"
 
-# An error that answers an ask has one of the following values as its `target`. An ordinary error of the callee has none.
+# The `target` of an error reply holds one of the following values if the error needs special handling. For an ordinary error of the callee,
+# `target` is empty.
 DEADLOCK: Final = "deadlock"
 DEADLOCK_AFTER_SENDING: Final = "deadlock after sending"
 REFUSED: Final = "refused"
@@ -194,7 +195,9 @@ class TimerChange(NamedTuple):
     at: Number = 0  # The due time, in milliseconds since the Unix epoch.
     every: Number = 0
     digest: Annotated[str, Meta(pattern="^[0-9a-f]{0,32}$")] = ""  # A hash of `every` and the timer's message.
-    anew: bool = False  # This is true if an earlier change in the same checkpoint has ended the timer's period, so the period starts again.
+    # If true, a periodic timer starts its period again even if it looks unchanged. An earlier change in the same commit has cancelled the
+    # timer or changed its period.
+    anew: bool = False
 
     @property
     def period(self) -> int | str:
@@ -292,10 +295,12 @@ class Notes(msgspec.Struct, array_like=True):
     unused: Text = ""  # A text for the status that describes stored outcomes which the last attempt at a message has not asked for.
     # The steps that begin with this commit. Like the asks, they belong to the call that follows the handled messages.
     steps: list[Step] = []
-    meanings: dict[Id, Ticket] = {}  # This maps the id of each ask in the commit to the `meaning` that its journal entry stores.
+    # This maps the id of each ask in the commit to a second hash of its arguments, by which a retry recognizes the ask after a deploy.
+    meanings: dict[Id, Ticket] = {}
     # The identities of the failed messages whose next attempt may repeat failed asks, as after a requeue.
     retried: list[tuple[Text, Number]] = []
-    plans: dict[Number, Plan] = {}  # This maps the number of each `cron` tick that the commit ends to the next tick of the same timer.
+    # For each `cron` tick that this commit has handled, this maps the tick's message number to the time of the timer's next tick.
+    plans: dict[Number, Plan] = {}
     rests: float = 0.0  # A paused named actor reports its `paused_at` here once its last call has ended.
     # From format 12 on, this lists the waits whose timeout or cancellation has ended an attempt in a class with `finish`.
     given_up: list[Got] = []
@@ -354,7 +359,8 @@ class Attempt(NamedTuple):
 
     topic: Text
     seq: Number
-    # The number of turns in a row that have reached this message. It is 0 while the call's coroutine waits for another actor.
+    # The number of turns in a row that have tried this message. It is 0 while the call's coroutine waits for another actor, so that a death
+    # of the process then doesn't count against the message.
     number: Number
 
 
@@ -424,7 +430,9 @@ class Run(msgspec.Struct, array_like=True, gc=False):
     findings: tuple[Text, ...] = ()  # Notes on how the attempt departed from its journal, in the same form as `Notes.unused`.
     message: Message | None = None  # The beginning of the message. The process sends it only if the replicated rules may lack the message.
     size: Number = 0  # The size in bytes of the whole data of `message`.
-    traceback: Text = ""  # The traceback of the attempt's unexpected error, without values.
+    # The traceback of the attempt's unexpected error. It has the frames and the error's class, but not the error's text, which may quote
+    # private data.
+    traceback: Text = ""
     lacks_journal: bool = False  # This is true if no attempt has begun an ask or a step, so the next attempt won't report "resumed".
     timers: tuple[tuple[Text, bool], ...] = ()  # The name of each timer that the attempt has set (True) or cancelled (False).
     # The ids of the steps that gave up or were cancelled after their start was stored, but before their function ran.
@@ -490,7 +498,8 @@ class ActorRecord(msgspec.Struct, array_like=True):
     gap: str = ""  # A description of the records that the actor has most recently missed.
     gap_at: float = 0.0
     gave_up: EndedInstance | None = None  # The latest instance that could not start, or has stopped itself.
-    # The node on which a function with the actor's name tried in vain to store its positions, since the latest checkpoint.
+    # The node on which a subscribed function with the same name as this actor has tried to store its topic positions, and was refused. Only
+    # refusals since the latest checkpoint count.
     refused_on: str = ""
     refused_at: float = 0.0
     fruitless: int = 0  # The number of turns that have begun since a message was last handled.
@@ -555,7 +564,8 @@ class AskLimit(NamedTuple):
     """An ask is refused if so many asks are ahead of it. 0: there is no limit."""
 
     mailbox: Number = 0  # This limit counts the asks in the mailbox of the named actor or the key.
-    line: Number = 0  # This limit counts the keys with asks that wait for a worker.
+    # This limit counts the keys that wait for a worker and have an ask in their mailbox.
+    line: Number = 0
 
 
 @declare("send_mail", since=FORMAT_9, role=Role.OPERATE, effect=Effect.ADDS)
@@ -659,8 +669,8 @@ class KeyCommits(NamedTuple):
     reply_bytes: Number = 256 << 20
     most_timers: Number = 100_000  # One key can have at most this many timers.
     only_awaited: bool = False  # If this is true, the slots are reserved for keys that another actor waits for.
-    # The following fields exist from format 11 on. `waiting_methods` has values of `CLASS_HEADER`, or "" for plain data. If it has any,
-    # reserved slots also take keys whose first message is of none of these methods.
+    # The following fields exist from format 11 on. `waiting_methods` has the labels of the messages whose calls wait on this worker. If it
+    # has any, `only_awaited` applies only to keys whose first message has one of these labels.
     waiting_methods: Annotated[tuple[str, ...], Meta(max_length=MAX_METHODS)] = ()
     needs_state: bool = False  # This is true if the class has no initial state. `Checkpoint` has this field and the next two as well.
     keeps_outcomes: bool = False
@@ -668,7 +678,9 @@ class KeyCommits(NamedTuple):
     # The following fields exist from format 13 on.
     reads: Number = 0  # The newest format that the worker knows, or 0 if the worker has version 0.9.0 or earlier.
     finish: bool = False
-    held_up_limit: Number = 0  # The worker's limit for calls whose callee is stuck. It is 0 unless that limit is a cause of `only_awaited`.
+    # If the worker has set `only_awaited` because too many of its calls wait for stuck callees, this is its limit for such calls. Otherwise
+    # it is 0.
+    held_up_limit: Number = 0
     row_budget: Number = 0  # The rows of the class may take this many bytes. It is 0 if the class declares no rows.
     history: Number = 0  # The class keeps its history for this many milliseconds. `Checkpoint` explains the next two fields.
     history_budget: Number = 0

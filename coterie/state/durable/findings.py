@@ -28,7 +28,8 @@ def where_to_look(actor: str) -> str:
 
 def explain(note: str) -> str:
     """Return the risk and the remedy, as the rest of a sentence about the actor."""
-    # The earliest marker in the note counts, because a step's name may contain another marker.
+    # `note` is the stored text of a warning, and a marker is the fixed phrase in it that shows the kind of warning. The first marker
+    # counts, because a step's name later in the text may contain another.
     marker = min(_MARKERS, key=lambda each: (note + each).index(each))
     if marker == REORDERED:
         return f"may have decided a race anew: {note}; check its state, and move the waits of its tasks into steps"

@@ -17,7 +17,8 @@ from coterie.state.durable.commands import ActorRecord, label_in
 from coterie.state.durable.key_tables import ASKED, AWAITED, COMMON, Head, KeyRows, SideLine
 from coterie.state.tables import text_key
 
-# One command moves at most this many keys from one waiting line to the lines of single workers, and as many to side lines.
+# One command moves at most this many keys from one waiting line to the lines of single workers. It moves at most as many to side lines,
+# where keys wait whose next method no free worker accepts at present.
 MAX_PASSED: Final = 256
 MAX_FAILED_ON: Final = 16  # A key remembers at most this many workers on which its message has failed.
 
@@ -206,7 +207,8 @@ class Grants(dict[str, Grant]):
         rows = self._rows
         workers = list(self.workers.values())
         takers = [worker for worker in workers if worker.line in origins] or workers
-        # We list the lines only once. The loop below may open further side lines, but no free worker wants their keys.
+        # The lines are listed only once, with their side lines, which hold the keys whose next method no free worker has accepted. The loop
+        # below may add side lines, but those need no look, since the free workers have just refused their keys.
         labels = self._with_side_lines(origins)
         asked_labels = self._with_side_lines(asked)
         # A key with a later place than this has rejoined a line during this call, so it has had its chance.
@@ -214,7 +216,8 @@ class Grants(dict[str, Grant]):
         passed = set_aside = 0
         while passed < MAX_PASSED and (free := self._free(takers)):
             other = self._first_for(free, labels, newest)
-            # The remaining keys with asks are left for the next line, so that they alternate with that line's keys.
+            # This worker's own line has no further key to grant. The keys in `asked` are left for the next `_serve`, where they alternate
+            # with the keys of another line.
             if other is None and COMMON not in origins:
                 break
             if (head := self._alternate(self._first_for(free, asked_labels, newest), other)) is None:
@@ -225,13 +228,16 @@ class Grants(dict[str, Grant]):
             rows.leave(head)
             if willing := free if is_awaited else self._willing(free, head, in_line=True):
                 passed += not self._grant_or_pass_on(head, willing)
-            else:  # The key moves to a side line and keeps its place. Nobody looks at it again until a worker accepts its message's label.
+            else:
+                # No free worker accepts the method of the key's next message. The key moves to a side line for that method, where it keeps
+                # its place in the order. That line is skipped until a worker accepts the method.
                 rows.join(head, rows.side_line(SideLine(origin, self._label(head))), place)
                 set_aside += 1
             rows.save(head)
             if set_aside == MAX_PASSED:
                 rows.counters.is_sorting = True
-                # Keys that other actors wait for are still served, so that chains of asks don't wait for the next command.
+                # This command has moved as many keys as it may, so it stops serving the lines. Only keys that other actors wait for are
+                # still served, so that chains of asks don't wait for the next command.
                 labels = {AWAITED: None} if AWAITED in origins else {}
                 asked_labels = {AWAITED: None} if asked else {}
 
@@ -241,8 +247,8 @@ class Grants(dict[str, Grant]):
         return labels | {line: each.label for line, each in self._rows.counters.side_lines.items() if each.origin in origins}
 
     def _alternate(self, asked: Head | None, other: Head | None) -> Head | None:
-        # The turn passes only if both kinds of key are available. Otherwise a worker that takes just one kind could use up all the turns of
-        # that kind.
+        # Keys with and without a waiting ask take turns, but only a choice between both kinds counts. Otherwise a worker that accepts just
+        # one kind would use up that kind's turns, and the other workers would always get the other kind.
         if asked is None or other is None:
             return asked or other
         counters = self._rows.counters

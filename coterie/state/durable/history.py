@@ -149,8 +149,8 @@ class Histories(dict[str, HistoryRows]):
         """Return the draft of a message whose new attempt has found a journal."""
         journal = self._journals.find(party, run.topic, run.seq)
         draft = (before or _NO_DRAFT)._replace(resumed_at=0 if journal is None else journal.count, is_open=True)
-        # A missing draft alone doesn't prove that an attempt was lost. A message also lacks a draft after a requeue, and after it has
-        # failed in a process of 0.9.0.
+        # An attempt was lost if its stored record (the draft) is still open. Without a draft, only a first attempt that finds a journal
+        # shows a loss, since a draft is also missing after a requeue, and after a failure in a process of 0.9.0.
         was_lost = before.is_open if before is not None else run.attempt == 1 and journal is not None and not journal.round
         if not was_lost:
             return draft
@@ -396,7 +396,8 @@ def _repeats(entries: Sequence[Entry], draft: Draft) -> list[str]:
 
 def _with_restarts(draft: Draft, step: bytes, change: int) -> Draft:
     restarts = dict(draft.restarts)
-    # Once counts have been dropped for lack of room, a step without a count may have run, so it must not be marked as never run.
+    # A count of -1 means that the step has never run. If counts were dropped for lack of room, this step's count may be among them, so it
+    # must not fall below 0.
     least = 0 if draft.lacks_restarts else -1
     restarts[step] = max(least, restarts.get(step, 0) + change)
     repeated = [each for each in restarts.items() if each[1] > 0]

@@ -90,7 +90,9 @@ class Record(msgspec.Struct, array_like=True, frozen=True, gc=False):
     unlisted_steps: int = 0
     findings: tuple[str, ...] = ()  # Each finding describes a risk, such as a repeated step. A record with findings is called *suspect*.
     has_values: bool = True
-    traceback: str = ""  # The traceback of the latest unexpected error, without values.
+    # The traceback of the latest unexpected error. It has the frames and the error's class, but not the error's text, which may quote
+    # private data.
+    traceback: str = ""
     timers: tuple[tuple[str, bool], ...] = ()  # The name of each timer that the call has set (True) or cancelled (False).
 
     @property
@@ -112,7 +114,9 @@ class Draft(NamedTuple):
     resumed_at: int = 0  # The value of `Journal.count` when the latest attempt began.
     is_open: bool = True  # This is true until the end of the latest attempt with a journal is stored.
     doubts_next_step: bool = False  # This is true if a lost attempt may have begun the next step without a commit.
-    traceback: str = ""  # The traceback of the latest unexpected error, without values.
+    # The traceback of the latest unexpected error. It has the frames and the error's class, but not the error's text, which may quote
+    # private data.
+    traceback: str = ""
     lacks_restarts: bool = False  # This is true if `restarts` had no room for a step that began again.
 
 

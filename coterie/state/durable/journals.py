@@ -75,7 +75,8 @@ class Entry(msgspec.Struct, array_like=True):
     label: str = ""  # The method or class of the ask's message, or the name of the step.
     begun: int = 0
     arrived: int = 0  # The value of `Journal.count` when the outcome was stored.
-    # The value of `Journal.count` when the call received the outcome. A crash can lose this value, but only if nothing has followed.
+    # The value of `Journal.count` when the call received the outcome. A crash can lose this value, but only if the call has stored no later
+    # ask or step.
     got: int = 0
     size: int = 0  # The size of the outcome in bytes, or 0 if there is no outcome yet.
     round: int = 0  # The value of `Journal.round` when the call last made this ask.
@@ -211,7 +212,8 @@ class Journals(dict[str, JournalRows]):
             entry.size = entry.arrived = entry.got = 0
             ask = _again(ask, entry.failure)
         entry.since = self._clock.time
-        entry.round = journal.round  # Further retries in this round then get the same outcome.
+        # A failed ask may run again only once in each `Journal.round`. So further attempts in this round get the same outcome.
+        entry.round = journal.round
         rows.entries.replace(row + ask.id, entry)
         return ask
 
@@ -285,7 +287,8 @@ class Journals(dict[str, JournalRows]):
             row = journal_key(party.key, got.topic, got.seq)
             for entry in filter(None, (entries.get(row + each) for each in got.ids)):
                 entry.is_final = False
-                if entry.size:  # The next attempt gets a stored outcome without delay.
+                # The outcome has arrived meanwhile. `took` becomes 0, so that the next attempt gets it at once and doesn't time out again.
+                if entry.size:
                     entry.got = entry.got or self._next_count(name, row)
                     entry.took = 0.0
                 entries.replace(row + entry.id, entry)
@@ -601,8 +604,8 @@ def _recorded(journal: Journal, entry: Entry) -> Recorded:
 def _again(ask: Ask, failure: Failure) -> Ask:
     """Return the ask that lets a failed message run again."""
     mail = ask.mail
-    # The new run gets a ticket derived from the old ticket. So callers that use the old ticket keep the error, and all callers that run the
-    # message again share one new run.
+    # The callee's message runs again under a new ticket, which is a hash of the old ticket. So a caller that repeats the old ticket still
+    # gets the stored error, and all callers that retry the message share one new run.
     if failure.ticket:
         mail = mail._replace(ticket=text_key(failure.ticket.hex()))
     if failure.identity is not None:

@@ -22,7 +22,9 @@ LONGEST_ROW_KEY: Final = 400  # The storage key of a row contains at most this m
 RECENT_KEYS: Final = 1024  # We cache the storage keys of this many recent keys, since one message needs them ten times.
 COMMON: Final = 0  # This is the number of the line in which keys wait for any worker.
 AWAITED: Final = 1  # Keys that another actor waits for have this line.
-ASKED: Final = 1 << 62  # From format 12 on, other keys with an ask wait in this line. `Counters.numbered` never reaches its number.
+# From format 12 on, a key waits in this line if its mailbox has an ask, but no actor waits for it, as when a web request has asked. The
+# number is so high that no other line ever gets it.
+ASKED: Final = 1 << 62
 
 
 class Head(msgspec.Struct, array_like=True):
@@ -78,7 +80,8 @@ class InLine(NamedTuple):
 class SideLine(NamedTuple):
     """Has the keys that left a line because no free worker took their first message."""
 
-    origin: int  # The number of the line that the keys have left.
+    # The number of the waiting line in which these keys stood before they moved to this side line.
+    origin: int
     label: str  # The method or class that the first messages of all these keys share.
 
 
@@ -90,10 +93,12 @@ class Counters(msgspec.Struct, array_like=True):
     # The following fields exist from format 11 on.
     large: int = 0  # The number of states above `LARGE_STATE`, among the keys that sort before `uncounted`.
     uncounted: bytes | None = b""  # The count of large states continues at this row. It is None once all keys are counted.
-    side_lines: dict[int, SideLine] = {}  # This maps the number of each side line to its description.
-    is_sorting: bool = False  # This is true if the latest command has moved as many keys to side lines as it may, so more may need moving.
-    # The next field exists from format 12 on.
-    # This is true if a key with an ask went first when both kinds of key last waited, so a key without an ask goes next.
+    # This maps the number of each side line to its description. A side line holds keys whose next method no free worker has accepted.
+    side_lines: dict[int, SideLine] = {}
+    # This is true if the latest command has reached its limit for moving keys to `side_lines`, so a further command must continue.
+    is_sorting: bool = False
+    # The next field exists from format 12 on. Grants alternate between keys that have an ask in their mailbox and keys that have only tells
+    # and ticks. The field is true if the second kind goes next.
     asks_yield: bool = False
     # From format 13 on, `row_count` and `row_bytes` are the totals of the application's rows in all keys.
     row_count: int = 0

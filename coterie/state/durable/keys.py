@@ -132,9 +132,12 @@ class Keys:
         journals = self._post.journals
         if not journals[self.record.name].journals or journals.find(Party(self.record.name, head.key), *Identity.of(message)[:2]) is None:
             return self._checked(head, message)
-        # A message with a journal has begun, so it counts even if its timer is gone. The identity header lets the worker read the journal.
+        # A message with a journal has begun its work, so it must run even if it is the tick of a cancelled timer. The identity header tells
+        # the worker which journal to read.
         identity = Identity.of(message)
-        if is_new_tick(message):  # A tick has had the identity header from the start, so only `is_kept` shows that there is a journal.
+        # For other messages, the identity header itself shows that there is a journal. This tick always has the header, so it needs
+        # `is_kept` to show that.
+        if is_new_tick(message):
             identity = identity._replace(is_kept=True)
         return message._replace(headers=(message.headers or {}) | {IDENTITY_HEADER: str(identity)}) if is_new else message
 
@@ -171,7 +174,8 @@ class Keys:
 
     def _failures_of_caller(self, mail: Mail) -> int:
         counts = [self._post.failures_of(ask.caller) for ask in self._post.asks.waiting_for(mail.ticket)]
-        # In the middle of a chain of asks, the caller has no count of failures either. An arbitrary count still varies the chosen worker.
+        # The count chooses the worker for the retry. A caller in the middle of a chain of asks has no count of failures, so a pseudo-random
+        # count is used, which still varies the worker.
         return max(counts, default=0) or int.from_bytes(text_key(str(self._clock.revision))[:4])
 
     def _has_room(self, head: Head | None, limits: SendMail) -> bool:
@@ -315,7 +319,9 @@ class Keys:
             if handled or commit.number == 1:
                 self._post.forget_asks(caller, handled[-1].message.seq if handled else 0, {})
             self._post.change_asks(caller, commit, command.letters)
-        if grant.cancelled_at:  # The next grant has no `cancelled_at`, so a method that keeps failing pauses again.
+        # A message of this key was cancelled during the grant, so the cancel must not wait for the pause before a retry. Only this one
+        # pause is skipped, since the next grant has no `cancelled_at`.
+        if grant.cancelled_at:
             self._spare_pause(caller)
 
     def _pop(self, head: Head, commit: KeyCommit, letters: str) -> list[Waiting]:

@@ -68,7 +68,8 @@ class Mailbox:
             actor.waiting_since = clock.time
         actor.received += 1
         headers = mail.headers
-        # The cluster may have used this message number before a restore, so the application sees a higher number.
+        # After a restore from a backup, this message number may have been used before. So a header gives the application a higher, unused
+        # number.
         if clock.skipped and clock.format >= FORMAT_10:
             headers = (headers or {}) | {NUMBER_HEADER: str(actor.received + clock.skipped)}
         message = Message(clock.entry, order, "", actor.received, clock.time, mail.data, headers, mail.asks)

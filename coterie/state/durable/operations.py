@@ -192,8 +192,8 @@ def erase_traces(table: ActorTable, command: repairs.EraseTraces, index: int) ->
     if refusal := misaddressed(table, name, key):
         return Refused(refusal)
     if command.after > AWAITS_OUTBOX:
-        # The history is erased last, so that its records don't decide which command adds to the outbox. A recovery from disk damage may
-        # have lost some records.
+        # The history is erased last, after the command that adds to the outbox. A node that has recovered from disk damage may lack some
+        # history records, so their number must not decide which command that is.
         if table.histories.erase(Party(name, key), lambda text: _quotes(text, key), command.most):
             return Stepped({}, command.after)
         return Stepped({}, command.after if table.sent < command.after - AWAITS_OUTBOX else None)
@@ -290,7 +290,8 @@ def skip_message(table: ActorTable, command: repairs.SkipMessage, index: int) ->
     else:
         _end_turn(table, actor)
         table.end_mail(actor, effects, 1, actor.letters, actor.keeps_outcomes)
-    # The message called nothing, as when its timer is gone. The operator means the next message, and must try again.
+    # The skipped message would have called no method, like the tick of a cancelled timer. The operator must have meant the next message, so
+    # the result tells the operator to try again.
     if first.data is None:
         return Stepped({"sending": 1})
     return Stepped({"ask" if first.asks else "letter": 1}, None, label_in(first.headers), progress)
@@ -314,7 +315,8 @@ def progress_of_first(table: ActorTable, party: Party) -> Progress | None:
         if first is None:
             return Progress()
         place = Identity.of(first)[:2]
-    elif len(actor.begun) == 1:  # The one begun message is the first, since the actor handles no other message before that message ends.
+    elif len(actor.begun) == 1:
+        # The only message with a journal must be the first message, since the actor handles no other message until that one has ended.
         place = actor.begun[0]
     else:  # A requeued topic record may have a journal, but these rules can't see whether that record is the first message.
         return None if table.journals[actor.name].journals else Progress()

@@ -163,7 +163,8 @@ class Outputs:
     def discard(self, waiting: Waiting) -> None:
         """Settle a message of an actor that is being deleted."""
         error = Output("error", "", b"an operator has deleted the actor before it handled the message")
-        # We forget the tell's ticket, so that a repeat reaches the next actor of this name.
+        # We forget the tell's ticket. If an actor of this name is created again and the tell is repeated, it must not be dropped as a
+        # duplicate.
         if waiting.ticket and not waiting.message.asks:
             self._table.receipts.tickets.remove(waiting.ticket)
             self._table.asks.settle(waiting.ticket, error)

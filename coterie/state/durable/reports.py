@@ -79,7 +79,8 @@ class KeyFacts(NamedTuple):
     at_limit: int = 0  # The number of workers that have reached their limit of waiting calls.
     held_up_limit: int = 0  # The limit for calls whose callee is stuck, if a worker has reached that limit, or else 0.
     needs_retry: bool = False  # This is true if the key that `error` comes from waits for an operator's retry.
-    asks_in_line: int = 0  # The number of keys with asks that wait for a worker.
+    # The number of keys that wait for a worker and have an ask in their mailbox.
+    asks_in_line: int = 0
     rows: int = 0
     row_bytes: int = 0
     row_budget: int = 0

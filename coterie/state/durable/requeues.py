@@ -138,7 +138,8 @@ def _requeue(table: ActorTable, letter: Letter, afresh: bool, limits: SendMail |
     headers = letter.requeued_headers()
     if (tick := Tick.of({TIMER_HEADER: letter.headers.get(LETTER_TIMER, "")})) is not None and letter.actor in table:
         if (current := table.timers[letter.actor].renewed(letter.key, tick)) is not None:
-            # The message keeps naming its timer, because an earlier message in the mailbox can still replace that timer.
+            # The requeued tick keeps the header that names its timer. An earlier message in the mailbox may still replace the timer, and
+            # the tick must then be dropped.
             headers[TIMER_HEADER] = str(current)
         elif not has_begun:
             table.open_letters.close(letter.actor, letter.id, Fate.OUTDATED)

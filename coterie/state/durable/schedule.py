@@ -15,7 +15,8 @@ from coterie.state.durable.grants import Clock
 from coterie.state.durable.timers import NEVER, Due, Timers
 from coterie.state.tables import pack
 
-# The clock may go back by this many milliseconds without starting a review, as it can from one leader to the next.
+# If the clock goes back by more than this many milliseconds, all timers are checked for times that a wrong clock has planned. Smaller steps
+# are normal when the leader changes.
 CLOCK_SLACK: Final = 1000
 
 

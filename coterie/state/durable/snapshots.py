@@ -105,7 +105,8 @@ class ActorSnapshots:
             prefix, key, value = row
             table = self._tables.at(prefix)
             table.add(key, value)
-            # The class was loaded before its first rows to sweep, so it must be marked for a review now.
+            # The snapshot has deleted rows that still await removal. Their class was loaded before them, so it is only now marked for
+            # `ReviewActors`, which removes them.
             if table.kind is RETIRED and len(table) == 1:
                 actors.unreviewed.update(name for name, keys in actors.keyed.items() if keys.rows.user.retired)
 

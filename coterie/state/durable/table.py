@@ -227,7 +227,9 @@ class ActorTable(dict[str, ActorRecord]):
         if (actor := self.get(name)) is None:
             return Page([])
         if actor.paused_at:
-            return Page([], more=True)  # With `more`, the records of the paused actor's topics wait too.
+            # The page is empty, and `more=True` says that mail is waiting. That keeps the node from handing out the records of the actor's
+            # topics instead.
+            return Page([], more=True)
         page = self.mailboxes[name].page(after)
         if actor.keeps_outcomes or self.format < FORMAT_11:
             return page
@@ -433,8 +435,9 @@ class ActorTable(dict[str, ActorRecord]):
     def _must_pass_on(self, actor: ActorRecord) -> bool:
         """Return whether a standby of 0.9.0 must leave its new turn to the next process."""
         holder = self.holder(actor.name)
-        # A process that has passed the turn on asks for the lock again after the last checkpoint. Such a process may keep the turn, so that
-        # older processes don't pass it around for ever.
+        # A process of 0.9.0 can't read marks, so it is refused, and asks for the lock again behind the other processes. If its request is
+        # newer than the last checkpoint (`revision`), we assume that it has been refused before. It then keeps the turn, or old processes
+        # would pass the turn around for ever.
         is_first_try = holder is not None and holder.revision < actor.revision
         return is_first_try and any(self.journals.has_marks(Party(actor.name, ""), *each) for each in actor.begun)
 
@@ -527,7 +530,8 @@ class ActorTable(dict[str, ActorRecord]):
             if (holder := self.holder(actor.name)) is not None and holder.token == command.token:
                 actor.refused_on = holder.node
                 actor.refused_at = self.time
-            return Taken()  # If a function moved the positions, the actor's state would miss the records in between.
+            # A function with the actor's name must not advance the topic positions, or the actor would never get the records in between.
+            return Taken()
         return positions.move(self._maps, self._locks, command, index)
 
     # -- keys -------------------------------------------------------------------------------------------------------------------
@@ -703,7 +707,8 @@ class ActorTable(dict[str, ActorRecord]):
 
     def lose_state(self, name: str) -> None:
         """Stop an actor for lack of its state. Only `coterie recover` calls this."""
-        # An empty state, unlike a missing state, keeps a function of the same name from moving the actor's positions.
+        # The state becomes empty instead of missing. `move` protects the topic positions only of an actor that has a state, so a subscribed
+        # function with the same name could otherwise advance them.
         self.store(self[name], b"")
         self[name].lost = "its state"
 
@@ -770,6 +775,7 @@ class ActorTable(dict[str, ActorRecord]):
         if self.format >= FORMAT_10:
             self.numbered = max(self.numbered, actor.received)
         del self[name], self.mailboxes[name]
-        # The deleted actor's positions stay, because a node that follows them would store them again.
+        # The deleted actor's topic positions are marked instead of removed, because a node that still reads the topics for it would store
+        # them again.
         self._maps.put(PutKey(PREFIX + name, DELETED, b"1"), index, limited=False)
         return Done(index)

@@ -63,7 +63,8 @@ class Timer(msgspec.Struct, array_like=True):
         """Return its message, which arrives at these Unix seconds."""
         headers = (self.headers or {}) | {TIMER_HEADER: str(Tick(self.generation, self.digest, self.name))}
         if self.seed and UNPLANNED_HEADER not in headers:
-            # Processes of 0.8.0 know the next two headers from requeues and tests, so they compute the same ids and the same `now`.
+            # The next two headers give the tick its identity and its time. Processes of 0.8.0 already read both, since requeues and tests
+            # use them, so those processes compute the same ids and the same `now` as newer ones.
             topic = TICKS + text_key(self.seed.hex(), self.name, str(self.due)).hex()
             headers[IDENTITY_HEADER] = str(Identity(topic, 1, self.due / 1000))
             headers[RUNG_HEADER] = str(max(self.due, round(arrival * 1000)))
@@ -79,8 +80,8 @@ def timer_row(timer: Timer | Sequence[object]) -> Sequence[object]:
 
 def _first_seed(timer: Timer) -> bytes:
     """Return a seed for a timer without one, which is the same after each restore."""
-    # We can't use the generation of a periodic timer, since setting the timer again changes it. The milliseconds of the timer's plan or of
-    # its `due` make its ticks differ between clusters instead.
+    # The seed must not change when a periodic timer is set again, but `generation` does. So such a timer uses the time at which its tick
+    # was planned, if any. The milliseconds of that time or of `due` make the ids of ticks differ between clusters.
     origin = _time_in(timer, PLAN_HEADER) if timer.period else timer.generation
     return text_key(str(origin))[:SEED_BYTES]
 
@@ -293,7 +294,8 @@ class Timers:
             self.rows.replace(row, self._filed(timer))
             return None
         if timer.headers and REACHED_HEADER in timer.headers and timer.due <= _time_in(timer, REACHED_HEADER) <= now:
-            # The clock was only behind, and has caught up again. This tick has fired before, so we ask for the next time instead.
+            # The clock has gone back and has now caught up again, so this `cron` tick has already fired once. The message therefore only
+            # asks a process for the timer's next time.
             timer.headers = _without_plan(timer) | {UNPLANNED_HEADER: timer.headers[REACHED_HEADER]}
         return self._send(row, timer, seq, is_seeded)
 
@@ -341,7 +343,8 @@ class Timers:
         now = self._clock.milliseconds
         headers = timer.headers or {}
         has_asked = UNPLANNED_HEADER in headers
-        # A planned time in the past is not used unless we asked for it, so ticks missed while a message waited are not caught up.
+        # A planned time that has already passed is used only if the timer has just asked for it. Otherwise the timer asks for a new time,
+        # so that it doesn't make up for the ticks that it missed while its message waited.
         if plan is not None and (has_asked or plan.due > now):
             timer.headers = headers | {PLAN_HEADER: plan.note}
             timer.headers.pop(UNPLANNED_HEADER, None)

@@ -102,8 +102,9 @@ class UserRows:
         is_gap_checked = False
         for row, data in changes.rows.items():
             is_new = not shelf.rows or (not changes.is_text and row > highest)
-            # All new rows fall into one gap between stored keys, and one look-up checks both ends of that gap for damage. A damaged key
-            # there would mislead the write, and later look-ups would miss that key's row.
+            # New rows need no look-up, except for the first: its look-up checks the stored keys before and after it for disk damage, and
+            # all new rows go between those two keys. A damaged key there would misplace the write, and later look-ups would miss that key's
+            # row.
             old = None if is_new and is_gap_checked else self.rows.get(shelf.space + row)
             is_gap_checked |= is_new
             if data is not None:
