@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import importlib
 import importlib.util
+import sys
 from importlib.machinery import ModuleSpec
 from typing import Final, TypeVar
 
@@ -132,6 +133,8 @@ def pickled_as_in_0_6(definition: T) -> T:
 
 def _pinned(definition: T, path: str) -> T:
     # `inspect` and `typing` look for the source and the globals of a definition in `sys.modules`.
-    importlib.import_module(path)
+    # An import of the earlier path could deadlock with a thread that unpickles, since this thread has the lock of the present module.
+    package, _, name = path.rpartition(".")
+    setattr(importlib.import_module(package), name, sys.modules.setdefault(path, sys.modules[definition.__module__]))
     definition.__module__ = path
     return definition

@@ -26,6 +26,7 @@ from typing import Final
 
 from tests.support import networks
 from tests.support.processes import disks
+from tests.support.releases import COMMITS
 
 ROOT: Final = Path(__file__).resolve().parent.parent
 # A part that runs for this many seconds hangs, and fails.
@@ -33,7 +34,7 @@ TIME_LIMIT: Final = 3600.0
 # A part that is stopped has this many seconds to remove its processes, disks and networks.
 GRACE: Final = 60.0
 # These variables would make a part run fewer tests, seeds or examples.
-SHORTENING: Final = ("COTERIE_TEST_CAMPAIGNS", "PYTEST_ADDOPTS")
+SHORTENING: Final = ("COTERIE_TEST_CAMPAIGNS", "PYTEST_ADDOPTS", "MAKEFLAGS")
 # CI runs the long tests that have the marker `integration`, and a quarter of the seeds and examples of the others.
 LEFT_OUT: Final = "(long or campaign or hypothesis) and not integration"
 
@@ -68,8 +69,8 @@ def postgres() -> str:
 
 
 def history() -> str:
-    is_whole = output_of(ROOT, "git", "rev-parse", "--is-shallow-repository") == "false"
-    return "" if is_whole else "this is no git clone with the project's whole history"
+    missing = [commit for commit in COMMITS.values() if output_of(ROOT, "git", "cat-file", "-t", commit) != "commit"]
+    return f"this is no git clone with the released commit {missing[0]}" if missing else ""
 
 
 def docker() -> str:
@@ -129,7 +130,7 @@ PARTS: Final = (
     pytest("tests/cluster", features("cluster", "node", "clients", "cli"), root, NFT),
     pytest("tests/storage", features("storage", "security"), root),
     pytest("tests/monitoring", features("monitoring", "management"), root, CHROMIUM, PROMETHEUS),
-    pytest("tests/guides", f"tests/guides {features('compatibility')}", REDIS, PROMETHEUS),
+    pytest("tests/guides", f"tests/guides {features('compatibility')}", REDIS, PROMETHEUS, program("nats-server")),
     pytest("tests/deploy", "tests/deploy", root, program("systemd-nspawn"), program("cron")),
     pytest("tests/faults", "tests/chaos tests/known_failures", root, GO),
     pytest("tests/interop", "tests/interop", GO),

@@ -29,6 +29,11 @@ COMMITS = {
 }
 # The only release with which this version must share a running cluster. CI tests the upgrade from it.
 PREVIOUS = list(COMMITS)[-1]
+# An editable installation would supply each package that an earlier version lacks, such as `coterie.sdk`.
+_ALONE = """
+import sys as _sys
+_sys.meta_path[:] = [each for each in _sys.meta_path if not getattr(each, "__module__", "").startswith("__editable___coterie")]
+"""
 
 
 def with_previous(*earlier: str) -> list[object]:
@@ -51,7 +56,9 @@ def checkout(commit: str, root: Path) -> Path:
     for part in ("actors", "proto", "transport"):
         (root / "coterie" / part).unlink(missing_ok=True)
         (root / part).rename(root / "coterie" / part)
-    where = "import importlib.util; print(importlib.util.find_spec('coterie.actors.errors').origin)"
+    with (root / "coterie" / "__init__.py").open("a") as package:
+        package.write(_ALONE)
+    where = "import importlib.util as u; print((u.find_spec('coterie.sdk') or u.find_spec('coterie.actors.errors')).origin)"
     found = subprocess.run([sys.executable, "-c", where], cwd=root, capture_output=True, text=True, check=True).stdout
     assert found.startswith(str(root)), found
     return root

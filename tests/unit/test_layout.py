@@ -8,6 +8,8 @@ from pathlib import Path
 
 import grimp
 
+from coterie.sdk import INTERNAL_PACKAGES
+
 ROOT = Path(__file__).parents[2]
 # The text is searched, so that programs in strings count too.
 IMPORT = re.compile(r"\b(?:from (?:tests\b|\.)[\w.]* import (?:\([^)]*|[\w, ]+)|import tests\.[\w.]+)")
@@ -30,3 +32,11 @@ def test_nothing_imports_a_test_file() -> None:
         if re.search(r"\b(test_\w+|conftest)\b", statement)
     ]
     assert not found, "move what these files share to tests/support"
+
+
+def test_no_lower_package_imports_a_public_name() -> None:
+    """`from coterie import Cluster` would import upwards, and no contract sees through it."""
+    lazy_names = re.compile(r"^\s*from coterie import .*\b[A-Z]\w*[a-z]\w*", re.MULTILINE)
+    files = [path for package in INTERNAL_PACKAGES for path in (ROOT / "coterie" / package).rglob("*.py")]
+    assert files
+    assert [path for path in files if lazy_names.search(re.sub(r'""".*?"""', "", path.read_text(), flags=re.S))] == []

@@ -13,13 +13,13 @@ from pathlib import Path
 import pytest
 
 import coterie
-from coterie import maps, moved
+from coterie import maps, moved, tasks
 
 ROOT = Path(__file__).parents[2]
 MODULES_OF_0_10 = (ROOT / "tests/data/modules_of_0_10.txt").read_text().split()
 VALUES = (
     *(coterie.ActorRun, coterie.CancelOutcome, coterie.FollowedRow, coterie.ImportResult, coterie.TaskFailure),
-    *(maps.Deleted, maps.Entry, maps.Expired, maps.Put, maps.Snapshot),
+    *(maps.Deleted, maps.Entry, maps.Expired, maps.Put, maps.Snapshot, maps.Values, tasks.Progress),
 )
 
 
@@ -65,7 +65,7 @@ def test_a_value_class_has_its_path_of_0_10_and_can_be_inspected(value: type) ->
     assert value.__module__ in MODULES_OF_0_10
     assert getattr(sys.modules[value.__module__], value.__name__) is value
     assert f"class {value.__name__}" in inspect.getsource(value)
-    assert typing.get_type_hints(value) or issubclass(value, str)
+    assert typing.get_type_hints(value) or issubclass(value, (str, maps.Values))
 
 
 def test_each_public_error_that_0_10_had_is_stored_under_a_path_of_0_10() -> None:

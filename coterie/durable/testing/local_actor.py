@@ -28,6 +28,7 @@ from coterie.durable.running.instance import Instance, Work
 from coterie.durable.testing.local_node import LocalNode
 from coterie.durable.testing.local_rows import GivenRows, LocalRowReader, store_given
 from coterie.durable.testing.local_runner import LocalRunner, awaited
+from coterie.moved import pickled_as_in_0_10
 from coterie.sdk.calls.loop import EventLoop
 from coterie.state.durable.asks import Party
 from coterie.state.durable.cancels import mailbox_of
@@ -42,6 +43,7 @@ class _TimerFields(NamedTuple):
     every: float | None
 
 
+@pickled_as_in_0_10
 class LocalTimer(_TimerFields):
     """A timer of a `LocalActor`.
 

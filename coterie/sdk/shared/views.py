@@ -26,6 +26,7 @@ MAX_WAITING: Final = 10_000  # changes that may wait for the reader of a watch, 
 MAX_WAITING_BYTES: Final = 64 << 20  # of their encoded values
 
 
+@pickled_as_in_0_10
 class Values(Mapping[str, T]):
     """The keys and values of a map, read-only.
 

@@ -12,6 +12,7 @@ from typing import Final, Literal, NamedTuple
 
 import msgspec
 
+from coterie.moved import pickled_as_in_0_10
 from coterie.proto.formats import FORMAT_5, FORMAT_6, FORMAT_7
 from coterie.state.declarations import Effect, declare
 from coterie.transport.tokens import Role
@@ -224,6 +225,7 @@ def declined_pause(declined: int) -> int:
     return min(50 << min(declined, 10), 5000)
 
 
+@pickled_as_in_0_10
 class Progress(NamedTuple):
     """What a task has last reported about its work. `total` is None if it is unknown."""
 

@@ -57,7 +57,7 @@ def test_a_worker_of_an_earlier_release_runs_tasks_in_children_of_this_version(t
 
 
 SERVICE = """
-import json, sys
+import asyncio, json, sys
 import coterie
 
 cluster = coterie.Cluster(**json.loads(sys.argv[1]), data_dir="data", check_interval=1)
@@ -68,9 +68,15 @@ class Account(coterie.ClusterActor[int]):
         self.state += self.node.step_as(int, "fee", abs, cents)
         return self.state
 
+@cluster.task
+def double(number: int) -> int:
+    return 2 * number
+
 with cluster:
     for line in sys.stdin:
         print(coterie.__version__, cluster.actor_named("account", Account, key="ada").ask(Account.add, int(line)), flush=True)
+    # Like the stop of uvicorn, this imports a module that the process has not needed before the upgrade.
+    assert asyncio.run(double.enqueue(4).aresult(60)) == 8
 """
 
 
@@ -112,7 +118,7 @@ PICKLES = """
 import pickle, sys
 from typing import get_type_hints
 import coterie
-from coterie import maps
+from coterie import maps, tasks
 
 class SoldOut(coterie.HandlerFailed):
     def __init__(self, sku):
@@ -128,7 +134,8 @@ def values():
 
     entry = maps.Entry(*range(len(get_type_hints(maps.Entry))))
     kinds = coterie.ActorRun, coterie.FollowedRow, coterie.ImportResult, coterie.TaskFailure, maps.Deleted, maps.Expired, maps.Put, maps.Snapshot
-    return [entry, coterie.CancelOutcome.TOO_LATE, *kinds, error_of("stock", reply_for(SoldOut("book")))]
+    snapshot = maps.Snapshot(maps.Values({'a': 1}), 3)
+    return [entry, snapshot, tasks.Progress(1, 2, 'half'), coterie.CancelOutcome.TOO_LATE, *kinds, error_of("stock", reply_for(SoldOut("book")))]
 
 if sys.argv[1] == "dump":
     sys.stdout.buffer.write(pickle.dumps(values()))
