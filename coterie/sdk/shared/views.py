@@ -26,7 +26,6 @@ MAX_WAITING: Final = 10_000  # changes that may wait for the reader of a watch, 
 MAX_WAITING_BYTES: Final = 64 << 20  # of their encoded values
 
 
-@pickled_as_in_0_10
 class Values(Mapping[str, T]):
     """The keys and values of a map, read-only.
 
@@ -85,7 +84,6 @@ def _checked(value: object) -> Any:
     return value
 
 
-@pickled_as_in_0_10
 @attrs.frozen
 class Snapshot(Generic[T]):
     """The whole map.
@@ -97,7 +95,6 @@ class Snapshot(Generic[T]):
     revision: int
 
 
-@pickled_as_in_0_10
 @attrs.frozen(match_args=False, repr=False)
 class Put(Generic[T]):
     """A key was set.
@@ -120,7 +117,6 @@ class Put(Generic[T]):
         return f"Put(key={self.key!r}, value={self._value!r}, revision={self.revision})"
 
 
-@pickled_as_in_0_10
 @attrs.frozen
 class Deleted:
     """A key was deleted."""
@@ -129,7 +125,6 @@ class Deleted:
     revision: int
 
 
-@pickled_as_in_0_10
 @attrs.frozen
 class Expired:
     """The time to live of a key has ended."""
@@ -141,7 +136,6 @@ class Expired:
 Change = Snapshot[T] | Put[T] | Deleted | Expired
 
 
-@pickled_as_in_0_10
 @attrs.frozen
 class Entry(Generic[T]):
     """A value with its revision, for `put(..., if_revision=...)`.
@@ -348,3 +342,8 @@ class Follow:
     """Send the map and its changes to a watch."""
 
     watch: Watch[Any]
+
+
+# This comes last. From the first call on, a thread that unpickles finds this module at once, and so it must be complete.
+for _class in (Values, Snapshot, Put, Deleted, Expired, Entry):
+    pickled_as_in_0_10(_class)
