@@ -136,7 +136,8 @@ class Scheduler:
 
     async def _fire_timers(self, end: int) -> bool:
         """Move the clock. Returns True if it has stopped for a `give_up_after`."""
-        known = len(self.node.errors)  # Only errors after this point can stop the clock, so an actor that is still stuck doesn't stop it.
+        # Only new errors stop the advance of the clock. An actor that was already stuck before doesn't stop it.
+        known = len(self.node.errors)
         stop = self._next_give_up(end)
         for party, name in self.node.advance_to(stop or end):
             # The timer gets a new rank, so that its next tick follows the timers that are set by now.
@@ -175,7 +176,7 @@ class _ScheduledRunner(LocalRunner):
         self._scheduler = scheduler
         self._loop = asyncio.get_running_loop()
         self.threads = scheduler.key_threads if party.key else ThreadPoolExecutor(1, "coterie/local-actor")
-        # Each planned call is listed by the log entry of its message, as in `post`. The current call is the first.
+        # This queue has the log index of each planned call's message, or None for a call without one. The current call is the first.
         self._planned: deque[int | None] = deque()
         # These callers have lost their turn because this actor was stuck. They run again once this actor ends a message.
         self._callers: list[_ScheduledRunner] = []
@@ -388,7 +389,7 @@ class _ScheduledRunner(LocalRunner):
     def flush(self) -> None:
         super().flush()
         waiting = [asked for asked in self._unsent if not asked.reply.done]
-        # An ask without an id is not sent yet. A repeated call holds back an ask that matches no stored ask.
+        # An ask without an id stays in `_unsent`. A retried call gives an ask no id while it matches no ask in the journal.
         self._unsent = [asked for asked in waiting if not asked.ask.id]
         for asked in waiting:
             if asked.ask.id:

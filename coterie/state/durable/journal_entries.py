@@ -33,7 +33,8 @@ class Entry(msgspec.Struct, array_like=True):
     label: str = ""  # The method or class of the ask's message, or the name of the step.
     begun: int = 0
     arrived: int = 0  # The value of `Journal.count` when the outcome was stored.
-    # The value of `Journal.count` when the call received the outcome. A crash can lose this value, but only if nothing has followed.
+    # The value of `Journal.count` when the call received the outcome. A crash can lose this value, but only if the call has stored no later
+    # ask or step.
     got: int = 0
     size: int = 0  # The size of the outcome in bytes, or 0 if there is no outcome yet.
     round: int = 0  # The value of `Journal.round` when the call last made this ask.
