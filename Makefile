@@ -19,10 +19,6 @@ LOWEST_TESTS := tests/features $(addprefix tests/unit/,actors/buffer actors/conf
 	actors/test_tracing.py cli durable node/metrics proto sdk transport)
 # The generated pages depend on the version of click, so only the usual environment compares them.
 NOT_LOWEST := --ignore=tests/unit/test_docs.py
-# On Python 3.11.2, the error of `asyncio.timeout` has no `__cause__`. A retry then forgets the failure that a step has stored.
-# These two tests show that fault of the product.
-NOT_LOWEST += --deselect tests/sim/test_refunds_sim.py::test_the_replay_order_does_not_let_a_short_timeout_expire_for_ever
-NOT_LOWEST += --deselect tests/sim/test_refunds_sim.py::test_the_timeout_of_the_class_forgets_no_stored_cancellation
 
 .DEFAULT_GOAL := help
 .PHONY: help install test lint types contracts quick rest alone lowest lowest-install newest newest-install peers integration release long sim chaos chaos-actors chaos-examples chaos-tasks chaos-celery chaos-full chaos-damage chaos-replicas chaos-clients chaos-deploys compose-files containers stress failover calm endurance bench demo wheel package docs reference screenshots proto clean
