@@ -76,9 +76,9 @@ def node(tmp_path_factory):
         yield cluster["n1"]
 
 
-def start(node, cls, name, each="key"):
+def start(node, cls, name, each="key", **options):
     shop = Shop()
-    node.register(cls, name=name, each=each, args=(shop,), strict=True, backoff="1h", max_backoff="1h")
+    node.register(cls, name=name, each=each, args=(shop,), strict=True, backoff="1h", max_backoff="1h", **options)
     return shop, node.actor_operator(name)
 
 
@@ -150,6 +150,16 @@ def test_an_acceptance_ends_an_attempt_that_stalls(node, key):
     (record,) = eventually(lambda: operator.history()["records"])
     assert (record["outcome"], len(record["findings"])) == ("succeeded", 1)
     assert shop.effects == {("mail", "ada"): 2, ("ship", "ada"): 1}
+
+
+def test_a_timeout_that_is_shorter_than_a_stall_does_not_hide_a_changed_path(node):
+    shop, operator = start(node, Parcel, "hasty", timeout=1.9)
+    node.actor_named("hasty", Parcel, key="ada").tell(Parcel.notify, "ada")
+    eventually(lambda: "the carrier is down" in last_error(node, "hasty"))
+    shop.is_deployed = True
+    eventually(lambda: operator.retry()["retried"])
+    assert eventually(lambda: operator.paths()["total"]) == 1
+    assert shop.effects == {("mail", "ada"): 1}
 
 
 @pytest.mark.parametrize("key", ["ada", None])

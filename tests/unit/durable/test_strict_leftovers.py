@@ -5,12 +5,11 @@ import threading
 
 import pytest
 
-from coterie import GaveUp, PathChanged
+from coterie import GaveUp
 from tests.support.waiting import TIMEOUT
 from tests.unit.durable.strict_stories import ASYNC, Declined, stories
 
 story = stories(*ASYNC)
-together = stories(("async keyed together",), ("async named together",))
 
 
 @pytest.mark.parametrize("error", [ConnectionError, Declined])
@@ -98,19 +97,3 @@ def test_a_method_that_waits_for_the_queue_of_its_failed_tasks_ends(story):
     story.place_until("ship")
     story.resume()
     assert (story.done, story.ended) == (["card", "ship"], 1)
-
-
-def test_a_short_timeout_of_the_class_does_not_hide_a_changed_path(together):
-    async def before(order):
-        await order.step("card")
-        await order.step("mail")
-
-    async def after(order):
-        await order.step("invoice")
-
-    together.start(before, strict=True, timeout=0.5)
-    together.place_until("mail")
-    together.deploy(after)
-    with pytest.raises(PathChanged, match="waits for the step 'invoice'"):
-        together.resume()
-    assert together.done == ["card"]
