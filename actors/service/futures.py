@@ -1,4 +1,4 @@
-"""Serves a running process of 0.10.0, which first imports this path when it stops.
+"""Serves a running process of 0.10.0, which imports this path when it stops.
 
 A process of this version gets `coterie.sdk.futures` under this path instead.
 """

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import TYPE_CHECKING
 
 from coterie.actors.runtime.timeouts import time_limit
@@ -13,6 +13,30 @@ from coterie.durable.turns.asks import Beginning, Calm, Cancelled, Interruptible
 
 if TYPE_CHECKING:
     import asyncio
+
+
+async def _in_own_task(awaitable: Awaitable[object]) -> object:
+    """Await a step's coroutine, so that it can't mark this task as cancelled.
+
+    Before Python 3.13, a failed `TaskGroup` does that to its task. The step's error would then count as a cancellation by the method.
+    """
+    import asyncio
+
+    async def run() -> tuple[object, BaseException | None]:
+        try:
+            return await awaitable, None
+        except BaseException as error:  # noqa: BLE001 - A task would let `SystemExit` end the event loop.
+            return None, error
+
+    task = asyncio.create_task(run())
+    try:
+        result, error = await task
+    finally:
+        if task.cancelled() and isinstance(awaitable, Coroutine):  # The task has not begun, and Python warns of a coroutine that never ran.
+            awaitable.close()
+    if error is not None:
+        raise error
+    return result
 
 
 class Awaiting:
@@ -109,7 +133,7 @@ class Awaiting:
             try:
                 self._call.coroutines[self] = self._note_further_work
                 self.controls.report(Interruptible(lambda: self._soon(self._interrupt)))
-                return await awaitable
+                return await (_in_own_task(awaitable) if self._wait.is_strict else awaitable)
             finally:
                 self._scope = None
                 del self._call.coroutines[self]

@@ -276,7 +276,7 @@ class ActorCall:
                 order = self._orders[asyncio.get_running_loop()] = TaskOrder(None if self.rows is None else self.rows.order)
             if self.task is not None:  # Only a class with `finish` stores cancellations.
                 await order.admit_beginning()
-                for note_further_work in tuple(self.coroutines.values()):
+                for note_further_work in () if self.is_overtime else tuple(self.coroutines.values()):
                     note_further_work()
         while self._lead is not None and not self._lead.done:
             await self._lead
@@ -295,9 +295,10 @@ class ActorCall:
             self.main_task.get_loop().call_later(ABORT_AFTER, self._abort)
 
     def _abort(self) -> None:
-        if self.is_open and self.main_task is not None and not self.is_aborted:
+        if self.is_open and self.main_task is not None:
             self.is_aborted = True
             self.main_task.cancel()
+            self.abort_soon()  # A `finally` block may wait for the same thing again.
 
     def check_open(self, what: str) -> None:
         if not self.is_open:

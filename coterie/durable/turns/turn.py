@@ -106,8 +106,9 @@ def _broadcast(send: Callable[[], object], is_stored: bool) -> None:
 
 
 def _is_own_timeout(error: BaseException) -> bool:
-    """Return whether a timer of the method, and not of its class, has caused an error."""
-    return not is_overtime(error) and any(isinstance(each, TimeoutError) for each in causes_of(error))
+    """Return whether a timer of the method, not of its class, caused an error."""
+    # asyncio's timers raise a bare `TimeoutError`. The timeout of a socket or an ask has a text.
+    return not is_overtime(error) and any(type(each) is TimeoutError and not each.args for each in causes_of(error))
 
 
 def _page_in(answer: bytes, has_pages: bool) -> JournalPage:

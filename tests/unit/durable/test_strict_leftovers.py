@@ -10,6 +10,7 @@ from tests.support.waiting import TIMEOUT
 from tests.unit.durable.strict_stories import ASYNC, Declined, stories
 
 story = stories(*ASYNC)
+together = stories((), ("async keyed together",))
 
 
 @pytest.mark.parametrize("error", [ConnectionError, Declined])
@@ -90,10 +91,88 @@ def test_a_method_that_waits_for_the_queue_of_its_failed_tasks_ends(story):
                 queue.task_done()
 
         worker = asyncio.create_task(work())
-        await queue.join()
+        try:
+            await queue.join()
+        finally:
+            await queue.join()
         await worker
 
     story.start(version)
     story.place_until("ship")
     story.resume()
     assert (story.done, story.ended) == (["card", "ship"], 1)
+
+
+def in_a_group(story, name):
+    """Return a step whose work runs in a `TaskGroup`. Before Python 3.13, a failed group leaves its task marked as cancelled."""
+
+    async def step() -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(story.services.acall(name))
+
+    return step
+
+
+def test_a_step_whose_task_group_fails_is_tried_again(story):
+    async def version(order):
+        await asyncio.gather(order.node.step("ship", in_a_group(story, "ship")), order.step("label"), return_exceptions=True)
+        await order.step("mail")
+
+    story.start(version)
+    story.services.failures["ship"] = 1
+    story.place()
+    assert (story.done, story.ended) == (["label", "ship", "mail"], 1)
+
+
+def test_a_step_whose_task_group_keeps_failing_gives_up(story):
+    async def version(order):
+        try:
+            await order.node.using(attempts=2).step("ship", in_a_group(story, "ship"))
+        except GaveUp:
+            await order.step("refund")
+
+    story.start(version)
+    story.services.go_down("ship")
+    story.place()
+    assert (story.tries["ship"], story.done, story.runs) == (2, ["refund"], 1)
+
+
+def test_the_timeout_of_a_socket_outside_steps_is_no_changed_path(story):
+    async def version(order):
+        if story.runs == 2:
+            raise TimeoutError("timed out")
+        await order.step("card")
+        await order.step("mail")
+
+    story.start(version)
+    story.place_until("mail")
+    story.resume()  # The helper retries after a timeout, but it would raise `PathChanged`.
+    assert (story.done, story.runs, story.ended) == (["card", "mail"], 3, 1)
+
+
+def test_the_timeout_of_a_class_with_finish_stores_no_cancel_of_a_step_that_cleans_up(together):
+    async def version(order):
+        refused = asyncio.Event()
+
+        async def ship() -> None:
+            if together.runs == 1:
+                try:
+                    await asyncio.Event().wait()
+                finally:
+                    await refused.wait()
+            together.services.call("ship")
+
+        async def log():
+            try:
+                await (asyncio.Event().wait() if together.runs == 1 else asyncio.sleep(0))
+            finally:
+                try:
+                    await order.step("log")
+                finally:
+                    refused.set()
+
+        await asyncio.gather(order.node.step("ship", ship), log(), return_exceptions=True)
+
+    together.start(version, finish=True, timeout=0.5)
+    together.place()
+    assert (together.done, together.ended) == (["ship", "log"], 1)
