@@ -15,35 +15,12 @@ if TYPE_CHECKING:
     import asyncio
 
 
-async def _in_own_task(awaitable: Awaitable[object]) -> object:
-    """Await a step's coroutine, so that it can't mark this task as cancelled.
-
-    Before Python 3.13, a failed `TaskGroup` does that to its task. The step's error would then count as a cancellation by the method.
-    """
-    import asyncio
-
-    async def run() -> tuple[object, BaseException | None]:
-        try:
-            return await awaitable, None
-        except BaseException as error:  # noqa: BLE001 - A task would let `SystemExit` end the event loop.
-            return None, error
-
-    task = asyncio.create_task(run())
-    try:
-        result, error = await task
-    finally:
-        if task.cancelled() and isinstance(awaitable, Coroutine):  # The task has not begun, and Python warns of a coroutine that never ran.
-            awaitable.close()
-    if error is not None:
-        raise error
-    return result
-
-
 class Awaiting:
     """Begins a wait of the current task. Call `end` when the task leaves it.
 
     Attributes:
         on_proceed: Called if the wait begins late, because its stored cancellation has not come again.
+        finished: The result of a strict step's coroutine, or else empty. It may be there although a cancellation has come afterwards.
     """
 
     def __init__(self, keeper: Keeper, call: ActorCall, wait: Beginning) -> None:
@@ -60,6 +37,7 @@ class Awaiting:
         # This attribute keeps the `_report_calm` task alive, since the event loop has only a weak reference to it.
         self._calming: asyncio.Task[None] | None = None
         self.on_proceed: Callable[[], object] | None = None
+        self.finished: tuple[object, ...] = ()
         self._order = call.order
         self._cancellations = task.cancelling()  # The task had got this many requests to cancel before the wait.
         self._is_followed = False  # Whether further work has begun while the step's coroutine was handling a cancellation.
@@ -133,10 +111,36 @@ class Awaiting:
             try:
                 self._call.coroutines[self] = self._note_further_work
                 self.controls.report(Interruptible(lambda: self._soon(self._interrupt)))
-                return await (_in_own_task(awaitable) if self._wait.is_strict else awaitable)
+                return await (self._in_own_task(awaitable) if self._wait.is_strict else awaitable)
             finally:
                 self._scope = None
                 del self._call.coroutines[self]
+
+    async def _in_own_task(self, awaitable: Awaitable[object]) -> object:
+        """Await a step's coroutine, so that it can't mark this task as cancelled.
+
+        Before Python 3.13, a failed `TaskGroup` does that to its task. The step's error would then count as a cancellation by the method.
+        """
+        import asyncio
+
+        if asyncio.isfuture(awaitable):
+            return await awaitable
+
+        async def run() -> BaseException | None:
+            try:
+                self.finished = (await awaitable,)
+            except BaseException as error:  # noqa: BLE001 - A task would let `SystemExit` end the event loop.
+                return error
+            return None
+
+        task = asyncio.create_task(run())
+        try:
+            if (error := await task) is not None:
+                raise error
+        finally:
+            if task.cancelled() and isinstance(awaitable, Coroutine):  # Python would warn of a coroutine that has never begun.
+                awaitable.close()
+        return self.finished[0]
 
     def _note_further_work(self) -> None:
         self._is_followed = self.is_cancelled

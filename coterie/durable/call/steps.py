@@ -186,6 +186,9 @@ class StepRun:
                 if isinstance(result, Awaitable):
                     result = await awaiting.interruptibly(result)
         except asyncio.CancelledError as error:
+            if awaiting.finished:
+                self._store(awaiting.controls, *awaiting.finished)
+                raise
             if not self._begun.is_strict or awaiting.is_cancelled:
                 raise
             self._thread = None

@@ -1,6 +1,7 @@
 """What a stopped step or a failed attempt leaves behind must not disturb a strict coroutine."""
 
 import asyncio
+import functools
 import threading
 
 import pytest
@@ -176,3 +177,47 @@ def test_the_timeout_of_a_class_with_finish_stores_no_cancel_of_a_step_that_clea
     together.start(version, finish=True, timeout=0.5)
     together.place()
     assert (together.done, together.ended) == (["ship", "log"], 1)
+
+
+def test_a_step_that_has_finished_just_before_its_cancel_keeps_its_result(story):
+    async def version(order):
+        charged = asyncio.Event()
+
+        async def card() -> None:
+            story.services.call("card")
+            charged.set()
+
+        paying = asyncio.create_task(order.node.step("card", card))
+        if story.runs == 1:
+            await charged.wait()
+            paying.cancel()
+            await asyncio.wait([paying])
+            raise ConnectionError("the method fails")
+        await paying
+
+    story.start(version)
+    with pytest.raises(ConnectionError, match="the method fails"):
+        story.place()
+    story.resume()
+    assert (story.done, story.ended) == (["card"], 1)
+
+
+def test_a_cancel_reaches_a_task_that_the_function_of_a_step_has_just_returned(story):
+    async def version(order):
+        began, tasks = asyncio.Event(), []
+
+        @functools.wraps(in_a_group(story, "ship"))
+        def ship():
+            began.set()
+            tasks.append(asyncio.create_task(asyncio.Event().wait()))
+            return tasks[0]
+
+        shipping = asyncio.create_task(order.node.step("ship", ship))
+        await began.wait()
+        shipping.cancel()
+        await order.step("refund")
+        assert tasks[0].cancelled()
+
+    story.start(version)
+    story.place()
+    assert (story.done, story.ended) == (["refund"], 1)
