@@ -196,10 +196,8 @@ def test_a_step_that_has_finished_just_before_its_cancel_keeps_its_result(story)
         await paying
 
     story.start(version)
-    with pytest.raises(ConnectionError, match="the method fails"):
-        story.place()
-    story.resume()
-    assert (story.done, story.ended) == (["card"], 1)
+    story.place()
+    assert (story.done, story.runs, story.ended) == (["card"], 2, 1)
 
 
 def test_a_cancel_reaches_a_task_that_the_function_of_a_step_has_just_returned(story):
