@@ -162,13 +162,13 @@ class Story:
         return self.helper.state if self._is_alone else self._address.state() or 0
 
 
-def stories(quick, further):
+def stories(quick, further, mark):
     """Return a fixture with a story for each kind, such as "async keyed alone".
 
-    Only CI runs the further kinds.
+    The further kinds get `mark`, which must stand in the file of the tests.
     """
 
-    @pytest.fixture(params=[*quick, *(pytest.param(kind, marks=pytest.mark.ci) for kind in further)])
+    @pytest.fixture(params=[*quick, *(pytest.param(kind, marks=mark) for kind in further)])
     def fixture(request):
         words = request.param.split()
         with contextlib.ExitStack() as stack:

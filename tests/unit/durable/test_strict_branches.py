@@ -8,8 +8,9 @@ import pytest
 from coterie import PathChanged
 from tests.unit.durable.strict_stories import ASYNC, stories
 
-story = stories(*ASYNC)
-together = stories(("async keyed together",), ("async named together",))  # Only `LocalActors` has callees and a class's `timeout`.
+story = stories(*ASYNC, mark=pytest.mark.ci)
+# Only `LocalActors` has callees and a class's `timeout`.
+together = stories(("async keyed together",), ("async named together",), mark=pytest.mark.ci)
 
 
 def tasks_of(story, order, *names):

@@ -6,9 +6,9 @@ from coterie import AsyncClusterActor, ClusterActor, InvalidRequest, PathChanged
 from coterie.testing import LocalActor, LocalActors
 from tests.unit.durable.strict_stories import ALL, MIXED, TOGETHER, Declined, stories
 
-story = stories(*MIXED)
-any_story = stories(*ALL)
-asking_story = stories(*TOGETHER)
+story = stories(*MIXED, mark=pytest.mark.ci)
+any_story = stories(*ALL, mark=pytest.mark.ci)
+asking_story = stories(*TOGETHER, mark=pytest.mark.ci)
 
 
 def steps(*names, **limits):

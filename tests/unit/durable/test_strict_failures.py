@@ -12,10 +12,10 @@ from coterie import CallCancelled, ClusterActor, DeadlineExceeded, GaveUp, Inval
 from coterie.testing import LocalActor, LocalActors
 from tests.unit.durable.strict_stories import ALL, ASYNC, MIXED, TOGETHER, Declined, Services, result_of, stories
 
-story = stories(*MIXED)
-any_story = stories(*ALL)
-async_story = stories(*ASYNC)
-asking_story = stories(*TOGETHER)
+story = stories(*MIXED, mark=pytest.mark.ci)
+any_story = stories(*ALL, mark=pytest.mark.ci)
+async_story = stories(*ASYNC, mark=pytest.mark.ci)
+asking_story = stories(*TOGETHER, mark=pytest.mark.ci)
 
 
 def notes_of(raised):

@@ -10,8 +10,8 @@ from coterie import GaveUp
 from tests.support.waiting import TIMEOUT
 from tests.unit.durable.strict_stories import ASYNC, Declined, stories
 
-story = stories(*ASYNC)
-together = stories((), ("async keyed together",))
+story = stories(*ASYNC, mark=pytest.mark.ci)
+together = stories((), ("async keyed together",), mark=pytest.mark.ci)
 
 
 @pytest.mark.parametrize("error", [ConnectionError, Declined])
