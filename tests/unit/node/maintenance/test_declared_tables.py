@@ -15,7 +15,7 @@ from coterie import state as state_package
 from coterie.node.maintenance.check import inspect
 from coterie.node.maintenance.salvage.losses import Loss, Unsalvageable
 from coterie.proto.dead_letter import LETTER_ID
-from coterie.proto.formats import FORMAT_13
+from coterie.proto.formats import NEWEST_FORMAT
 from coterie.state.commands import Counted, Done, decode_result, encode
 from coterie.state.durable import repairs
 from coterie.state.durable.asks import Party
@@ -57,7 +57,7 @@ class Noted(History):
         super().__init__()
 
     def before_commit(self):
-        self.do(BEGIN_FORMAT[FORMAT_13](), RegisterActor("idle"))
+        self.do(BEGIN_FORMAT[NEWEST_FORMAT](), RegisterActor("idle"))
         for actor, values in self._values.items():
             for number, value in enumerate(values):
                 self.state.tables.open(self._kind, text_key(actor)).add(number_key(number), value)
@@ -113,7 +113,7 @@ class EveryTable(History):
         self.send_outbox()
         carts = Carts(lambda: self.state, self.do)
         calls = Calls(carts)
-        self.do(BEGIN_FORMAT[FORMAT_13]())
+        self.do(BEGIN_FORMAT[NEWEST_FORMAT]())
         self._make_letters(calls)
         # An ask from outside any message has no journal.
         calls.commit(TILL, asks=(Ask(text_key("price"), "", 0, b"", "cart", mail_for(BOB)),))
