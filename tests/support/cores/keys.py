@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from coterie.actors.buffer.storage import MemoryStorage
-from coterie.proto.formats import NEWEST_FORMAT
+from coterie.proto.formats import FORMAT_13, NEWEST_FORMAT
 from coterie.proto.record_batch import KEY_HEADER
 from coterie.state.commands import Acquire, BreakLock, Command, decode_result, encode
 from coterie.state.durable import key_queries
@@ -52,7 +52,7 @@ class Carts:
     @property
     def abilities(self) -> dict[str, Any]:
         """The fields with which a process of this version says what it reads."""
-        return {"keeps_outcomes": True, "reads": NEWEST_FORMAT} if self._state().format == NEWEST_FORMAT else {}
+        return {"keeps_outcomes": True, "reads": NEWEST_FORMAT} if self._state().format >= FORMAT_13 else {}
 
     def head(self, key: str) -> Head | None:
         return self.keys.rows.find(key)
