@@ -86,7 +86,7 @@ def test_a_node_restarts_when_an_upgrade_is_rolled_back(directory: Path, service
 def test_a_node_restarts_when_only_workers_of_a_new_version_remain(directory: Path, services: Callable[..., Service]) -> None:
     old, new = services(), services()
     old("cluster.start() and 0")
-    new("setattr(__import__('coterie.sdk.link.local').actors.service.link.local, '__version__', '99.0')")
+    new("setattr(__import__('coterie.sdk.link.local').sdk.link.local, '__version__', '99.0')")
     new("cluster.start() and 0")
     node = running_node(directory)
     old("cluster.stop()")

@@ -66,6 +66,7 @@ MISSES = {"cache.get", "cache.ttl"}
 def command_lines(group, home, path=()):
     """Yield a valid line for each command that has --timeout."""
     special = {
+        "actors accept": ["cart", "--path", "3f9c01b27a64"],
         "actors cancel": ["cart", "--message-id", "1"],
         "actors import": ["cart", str(home / "keys.jsonl")],
         "actors replace": ["till", str(home / "state.json")],
