@@ -780,7 +780,7 @@ class ReviewActors(NamedTuple):
     That is to correct timers after a wrong clock, to count the large states of format 10, to sweep rows, and to look for keys that workers can take.
     """
 
-    most: Annotated[int, Meta(ge=1, le=1 << 16)] = 1024  # Each kind of work looks at no more than this many rows.
+    most: Annotated[int, Meta(ge=1, le=1 << 16)] = 1024  # Each kind of work scans at most this many rows.
 
 
 @declare("expire_rows", since=FORMAT_12, role=Role.NODE, effect=Effect.MAINTAINS)

@@ -17,7 +17,7 @@ from coterie.state.durable.table import ActorTable
 from coterie.state.tables import Table, pack, text_key
 
 QUERY: Final = "history"
-PAGE_RECORDS: Final = 1000  # One read looks at no more than this many records, since the node does nothing else meanwhile.
+PAGE_RECORDS: Final = 1000  # One read scans at most this many records, since the node does nothing else meanwhile.
 PAGE_BYTES: Final = 1 << 20  # A read also stops once it has looked at this many bytes.
 
 _Place = Annotated[bytes, msgspec.Meta(max_length=17)]

@@ -30,7 +30,7 @@ from coterie.state.durable.timers import Timer, Timers, timer_key
 from coterie.state.tables import END, text_key
 
 QUERIES: Final = ("key", "key_details", "key_page", "unnumbered", ask_queues.QUERY, awaited_keys.QUERY, stuck_callees.QUERY)
-MAX_PAGE: Final = 1000  # One read looks at no more than this many keys.
+MAX_PAGE: Final = 1000  # One read scans at most this many keys.
 MAX_TIMERS: Final = 1000  # One report lists at most this many timers.
 MAX_OUTCOMES: Final = 1000  # One report lists at most this many asks and steps.
 MAX_MESSAGES: Final = 100  # One report lists at most this many waiting messages.

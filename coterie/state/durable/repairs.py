@@ -30,7 +30,7 @@ from coterie.state.durable.commands import (
 )
 from coterie.transport.tokens import Role
 
-MAX_STEP: Final = 4096  # One command may look at no more than this many rows.
+MAX_STEP: Final = 4096  # One command scans at most this many rows.
 
 AnyKey = Annotated[str, Meta(max_length=MAX_KEY)]
 Rows = Annotated[int, Meta(ge=1, le=MAX_STEP)]
