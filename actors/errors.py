@@ -218,8 +218,16 @@ class GaveUp(HandlerFailed):
 class CallCancelled(HandlerFailed):
     """Somebody has cancelled the message of an actor.
 
-    One step or ask raises it, and may still have had an effect. Each later attempt gets this error at the same place.
+    One of its waits raises it. A step or an ask may still have had an effect. Each later attempt gets this error at the same place.
     The actors that the message has asked continue, so cancel their messages separately.
+    """
+
+
+class TooManyWaits(HandlerFailed):
+    """A strict message has begun 20,000 steps, asks, sleeps and waits for signals.
+
+    The wait that raises it has not begun. Each later attempt gets this error at the same place. The message may then begin 100 further
+    waits, to undo its work. Continue a long loop in a new message.
     """
 
 

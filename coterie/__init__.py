@@ -35,7 +35,7 @@ _NAMES = {
     "coterie.actors.config": "Config",
     "coterie.actors.errors": (
         "AccessDenied AlreadyApplied AlreadyMember BindFailed CallCancelled ConfigError CoterieError DeadlineExceeded Deadlock DiskFull "
-        "GaveUp HandlerFailed PathChanged RowsReset StateFull "
+        "GaveUp HandlerFailed PathChanged RowsReset StateFull TooManyWaits "
         "Indeterminate InvalidRequest LockLost LockTimeout NoQuorum NotDelivered NotLeader Overloaded PayloadTooLarge RejectRecord "
         "RevisionConflict RunLost BatchFailed HookFailed Retry TaskCancelled TaskFailed TaskTimeout UnknownTask "
         "SessionExpired StorageError UndecodablePayload UnknownMember Unreachable VersionMismatch"
@@ -60,7 +60,7 @@ _NAMES = {
     "coterie.durable.rows": "Rows",
     "coterie.durable.running.hooks": "ActorRun",
     "coterie.service.supervisor": "ClusterSupervisor SupervisorRef",
-    "coterie.state.durable.repairs": "CancelOutcome",
+    "coterie.state.durable.repairs": "CancelOutcome SignalOutcome",
     "coterie.aio": "AsyncCluster",
     "coterie.cluster": "Cluster",
     "coterie.sdk.calls.run": "Run current_run",

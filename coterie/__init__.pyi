@@ -34,6 +34,7 @@ from coterie.actors.errors import StorageError as StorageError
 from coterie.actors.errors import TaskCancelled as TaskCancelled
 from coterie.actors.errors import TaskFailed as TaskFailed
 from coterie.actors.errors import TaskTimeout as TaskTimeout
+from coterie.actors.errors import TooManyWaits as TooManyWaits
 from coterie.actors.errors import UndecodablePayload as UndecodablePayload
 from coterie.actors.errors import UnknownMember as UnknownMember
 from coterie.actors.errors import UnknownTask as UnknownTask
@@ -114,6 +115,7 @@ from coterie.sdk.calls.run import current_run as current_run
 from coterie.service.supervisor import ClusterSupervisor as ClusterSupervisor
 from coterie.service.supervisor import SupervisorRef as SupervisorRef
 from coterie.state.durable.repairs import CancelOutcome as CancelOutcome
+from coterie.state.durable.repairs import SignalOutcome as SignalOutcome
 from coterie.tasks import Task as Task
 from coterie.tasks import TaskFailure as TaskFailure
 from coterie.tasks import TaskResult as TaskResult

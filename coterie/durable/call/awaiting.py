@@ -45,13 +45,15 @@ class Awaiting:
         wait.is_unwinding = isinstance(wait.handled, asyncio.CancelledError) and task.cancelling() > 0
         wait.on_postponed = lambda seconds: self._soon(self._postpone, seconds)
         wait.request_calm = lambda: self._soon(self._request_calm)
-        call.check_caught(wait, task)
+        call.note_wait(wait, task)
         wait.settle = lambda: self._soon(self._settle, LEAD_PASSES)
         wait.abort = lambda: self._soon(call.abort_soon)
         self.controls = keeper.begin_wait(call, wait)
         wait.report = call.report = self.controls.report
         if self._order is not None:
             self._order.waits += 1
+        if call.branches is not None:
+            call.branches.waiting.add(task)
 
     @property
     def is_cancelled(self) -> bool:
@@ -152,6 +154,8 @@ class Awaiting:
     def end(self) -> None:
         if self._order is not None:
             self._order.waits -= 1
+        if self._call.branches is not None:
+            self._call.branches.waiting.discard(self._task)
         self._wait.settle = self._wait.abort = self._wait.report = None
         self._wait.on_postponed = self._wait.request_calm = self._wait.handled = self.on_proceed = None
         if self._timer is not None:

@@ -31,6 +31,8 @@ from coterie.state.durable.commands import Output, TimerChange
 if TYPE_CHECKING:
     import asyncio
 
+    from coterie.durable.call.branches import CallBranches
+
 # An error gets this many passes of the event loop to end its call before other tasks begin asks or steps. The error needs about three
 # passes for each `gather` or task on its way out.
 LEAD_PASSES: Final = 32
@@ -126,7 +128,11 @@ class ActorCall:
         self.task: object = None  # The asyncio task of the call. It is set only for a coroutine of a class with `finish`.
         self.unexpected: UnexpectedError | None = None  # The latest unexpected error of a step. It is set only for a class with `finish`.
         self.main_task: asyncio.Task[object] | None = None  # The asyncio task of the call, if the class is async.
-        self.is_aborted = False  # Whether `abort_soon` has cancelled that task.
+        self.is_aborted = False  # Whether coterie has cancelled that task, because its attempt is over.
+        self.branches: CallBranches | None = None  # The tasks of the call. It is set only for a coroutine of a strict class.
+        self._thread = threading.get_ident()
+        self.waited = 0  # The milliseconds from the time of the message until the end of the call's latest sleep or `wait_for`.
+        self.signals: set[str] = set()  # The names of the signals that the method has got.
         self.deletes = False
         self.rows: CallRows | None = None  # The call's access to rows. It is set only for a key whose class declares rows.
         self.actor_class = actor_class
@@ -239,9 +245,16 @@ class ActorCall:
         if self.is_open and self.task is not None and self.limit is not None and not self.limit.expired() and until > self._postponed_until:
             since = max(self._postponed_until, asyncio.get_running_loop().time())
             self._postponed_until = until
-            self.limit.reschedule((self.limit.when() or since) + until - since)
+            if (end := self.limit.when()) is not None or self.branches is None:  # A call that only waits has suspended its timeout.
+                self.limit.reschedule((end or since) + until - since)
 
-    def check_caught(self, wait: Beginning, task: object = None) -> None:
+    def note_wait(self, wait: Beginning, task: object = None) -> None:
+        """Describe a wait that the running code is about to begin."""
+        wait.branches = self.branches
+        wait.is_aside = threading.get_ident() != self._thread
+        self._check_caught(wait, task)
+
+    def _check_caught(self, wait: Beginning, task: object) -> None:
         """Warn if this wait may make up for a step that the next attempt runs again."""
         if (failed := self.unexpected) is None:
             return

@@ -22,19 +22,22 @@ from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.durations import Duration, seconds
 from coterie.durable.call.awaiting import Awaiting
 from coterie.durable.call.call import ActorCall, InsideStep, Keeper, WaitControls, current_call, hide_from_method, open_call
+from coterie.durable.call.node_waits import NodeWaitRun, to_milliseconds
 from coterie.durable.call.steps import StepRun, WaitLimits
 from coterie.durable.encoding.digests import meaning_of
 from coterie.durable.encoding.methods import read_call
 from coterie.durable.encoding.mistakes import no_attribute
-from coterie.durable.encoding.names import check_key
+from coterie.durable.encoding.names import check_actor_name, check_key
 from coterie.durable.encoding.outputs import Enqueued, Sent, Tell, ask_of
 from coterie.durable.encoding.replies import reply_decoder
+from coterie.durable.encoding.signals import check_signal_name, encode_signal, ticket_for, values_of
 from coterie.durable.hints import Awaited, Key, M, M_contra, P, R_co, Receives, T
 from coterie.durable.turns.asks import Asked, Guard, StepResult
 from coterie.sdk.calls.actor_call import CURRENT_CALL
 from coterie.sdk.link import Link, R
 from coterie.sdk.shared.broadcast_checks import check_broadcast_name, encode_broadcast
-from coterie.state.durable.commands import Output
+from coterie.state.durable.commands import EventKind, Output, Target
+from coterie.state.durable.repairs import CancelOutcome, SignalOutcome
 from coterie.state.tables import text_key
 
 if TYPE_CHECKING:
@@ -123,14 +126,26 @@ class _Node:
             raise InvalidRequest(f"the step {name!r:.80} has got a {type(given).__name__}; pass a function, and then its arguments")
         return StepRun(self._keeper, call, name, partial(function, *args, **kwargs), hint, self._limits)
 
+    def _sleep(self, name: str, duration: Duration) -> NodeWaitRun:
+        call = self._call_with_message("self.node.sleep")
+        milliseconds = to_milliseconds(f"the sleep {check_name('the name of a sleep', name)!r}", duration)
+        return NodeWaitRun(self._keeper, call, EventKind.SLEEP, name, milliseconds=milliseconds)
+
+    def _wait_for(self, name: str, hint: object, timeout: Duration | None) -> NodeWaitRun:
+        call = self._call_with_message("self.node.wait_for")
+        values = values_of(check_signal_name(name), hint)
+        milliseconds = None if timeout is None else to_milliseconds(f"the wait_for {name!r}", timeout)
+        return NodeWaitRun(self._keeper, call, EventKind.WAIT_FOR, name, milliseconds=milliseconds, values=values)
+
     def now(self) -> datetime:
         """Return when the current message has reached the cluster, in UTC.
 
         It is the same in each attempt, also after a requeue. For a timer, it is never before the due time.
-        A call without a stored message gets the present.
+        After a `sleep` or a `wait_for`, it is the end of that wait. A call without a stored message gets the present.
         """
-        open_call(self._inbox, "self.node.now").check_open("self.node.now")
-        return datetime.fromtimestamp(self._keeper.time_of_call() / 1000, UTC)
+        call = open_call(self._inbox, "self.node.now")
+        call.check_open("self.node.now")
+        return datetime.fromtimestamp((self._keeper.time_of_call() + call.waited) / 1000, UTC)
 
     def uuid(self, name: str) -> UUID:
         """Return an id that depends only on the current message and this name.
@@ -227,6 +242,43 @@ class ActorNode(_Node):
         result: T = self._step(returns, name, function, args, kwargs).run()
         return result
 
+    def sleep(self, name: str, duration: Duration) -> None:
+        """Wait for a time that survives crashes and deploys. It needs `strict=True`.
+
+        A key's call leaves its process meanwhile, and then runs again from its first line.
+
+        Args:
+            name: Identifies the sleep in its message. A loop may use it again.
+            duration: Such as "3d". It counts from the first beginning. A negative `timedelta` ends the sleep at once.
+
+        Raises:
+            CallCancelled, TooManyWaits: See `ActorAddress.cancel`, and the limit of waits.
+        """
+        self._sleep(name, duration).run()
+
+    @overload
+    def wait_for(self, name: str, returns: type[T], *, timeout: None) -> T: ...
+    @overload
+    def wait_for(self, name: str, returns: type[T], *, timeout: Duration | None) -> T | None: ...
+    @overload
+    def wait_for(self, name: str, returns: object, *, timeout: Duration | None) -> Any: ...
+
+    def wait_for(self, name: str, returns: object, *, timeout: Duration | None) -> Any:
+        """Return the value of a signal, or None after the timeout. It waits like `sleep`.
+
+        The signal may have come earlier. The first value that fits counts, and the others before it are dropped and reported.
+
+        Args:
+            name: The name that `ActorAddress.signal` gets. After a timeout, the call may wait for it again.
+            returns: The type of the value.
+            timeout: Such as "3d". None waits for ever.
+
+        Raises:
+            InvalidRequest: The call has already got this signal, or another branch waits for it.
+            CallCancelled, TooManyWaits: See `sleep`.
+        """
+        return self._wait_for(name, returns, timeout).run()
+
     def refuse_cancel(self) -> None:
         """Let `cancel` answer from now on that it is too late for the current message.
 
@@ -271,6 +323,21 @@ class AsyncActorNode(_Node):
         """See `ActorNode.step_as`."""
         result: T = await self._step(returns, name, function, args, kwargs).arun()
         return result
+
+    async def sleep(self, name: str, duration: Duration) -> None:
+        """See `ActorNode.sleep`."""
+        await self._sleep(name, duration).arun()
+
+    @overload
+    async def wait_for(self, name: str, returns: type[T], *, timeout: None) -> T: ...
+    @overload
+    async def wait_for(self, name: str, returns: type[T], *, timeout: Duration | None) -> T | None: ...
+    @overload
+    async def wait_for(self, name: str, returns: object, *, timeout: Duration | None) -> Any: ...
+
+    async def wait_for(self, name: str, returns: object, *, timeout: Duration | None) -> Any:
+        """See `ActorNode.wait_for`."""
+        return await self._wait_for(name, returns, timeout).arun()
 
     async def refuse_cancel(self) -> None:
         """See `ActorNode.refuse_cancel`."""
@@ -365,8 +432,18 @@ class _InnerAddress(Generic[M_contra, R_co]):
         ask = ask_of(sent)
         asked = Asked(ask, meaning=meaning_of(sent.message, ask.digest))
         asked.timeout = limit
+        asked.late = self._late
         asked.give_up_after = self._node._limits.give_up_after
         return asked, decode
+
+    def _reach(self, kind: EventKind, message_id: str | UUID | None, name: str = "", signal: tuple[bytes, str] = (b"", "")) -> NodeWaitRun:
+        """Prepare a signal or a cancel."""
+        node = self._node
+        call = node._call_with_message(f"an actor's {kind.value}")
+        actor = check_actor_name(self.name)
+        ticket = ticket_for(kind.value, actor, self.key, self._message_id if message_id is None else message_id)
+        target = Target(actor, self.key, ticket, *signal)
+        return NodeWaitRun(node._keeper, call, kind, name, target=target, give_up_after=node._limits.give_up_after)
 
     def _late(self) -> DeadlineExceeded:
         return DeadlineExceeded(
@@ -399,7 +476,7 @@ class InnerAddress(_InnerAddress[M_contra, R_co]):
         """
         asked, decode = self._encode(args, kwargs)
         call = self._node._asking_call()
-        call.check_caught(asked)
+        call.note_wait(asked)
         controls = self._node._keeper.begin_wait(call, asked)
         try:
             with contextlib.suppress(pykka.Timeout):
@@ -408,6 +485,17 @@ class InnerAddress(_InnerAddress[M_contra, R_co]):
             if not asked.reply.done:
                 controls.give_up(self._late())
         return _decoded(asked.reply.get(), decode, asked, controls)
+
+    def signal(self, name: str, value: object, *, message_id: str | UUID | None = None) -> SignalOutcome:
+        """Like `ActorAddress.signal`, as a wait of the current call. It needs `strict=True`.
+
+        It takes effect at once, and only once. Each later attempt gets the same answer. A refusal is retried like a failed step.
+        """
+        return SignalOutcome(self._reach(EventKind.SIGNAL, message_id, name, encode_signal(name, value)).run())
+
+    def cancel(self, *, message_id: str | UUID | None = None) -> CancelOutcome:
+        """Like `ActorAddress.cancel`, as a wait of the current call. See `signal`."""
+        return CancelOutcome(self._reach(EventKind.CANCEL, message_id).run())
 
 
 class AsyncInnerAddress(_InnerAddress[M_contra, R_co]):
@@ -455,6 +543,14 @@ class AsyncInnerAddress(_InnerAddress[M_contra, R_co]):
                 timer.cancel()
             if not asked.reply.done:
                 controls.give_up(self._late())
+
+    async def signal(self, name: str, value: object, *, message_id: str | UUID | None = None) -> SignalOutcome:
+        """See `InnerAddress.signal`."""
+        return SignalOutcome(await self._reach(EventKind.SIGNAL, message_id, name, encode_signal(name, value)).arun())
+
+    async def cancel(self, *, message_id: str | UUID | None = None) -> CancelOutcome:
+        """See `InnerAddress.cancel`."""
+        return CancelOutcome(await self._reach(EventKind.CANCEL, message_id).arun())
 
 
 def _decoded(reply: Output, decode: Callable[[Output], object], asked: Asked, controls: WaitControls) -> object:

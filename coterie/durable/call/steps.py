@@ -94,7 +94,7 @@ class StepRun:
         self._thread: asyncio.Future[object] | None = None
 
     def run(self) -> Any:
-        self._call.check_caught(self._begun)
+        self._call.note_wait(self._begun)
         controls = self._keeper.begin_wait(self._call, self._begun)
         try:
             if (outcome := self._begun.reply.get()) is not RUN:

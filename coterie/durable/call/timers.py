@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from datetime import datetime, tzinfo
+from datetime import UTC, datetime, tzinfo
 from hashlib import blake2b
 from types import FunctionType, MethodType
 from typing import TYPE_CHECKING, Any, Concatenate, Final
@@ -33,7 +33,10 @@ SHORTEST_PERIOD: Final = 0.01  # A repeating timer has a period of at least this
 class Timers:
     """The timers of one actor or key. A change commits with the current message."""
 
-    def __init__(self, reader: MessageReader, change: Callable[[TimerChange], object], keeper: Keeper | None = None) -> None:
+    def __init__(
+        self, reader: MessageReader, change: Callable[[TimerChange], object], keeper: Keeper | None = None, waited: Callable[[], int] = int
+    ) -> None:
+        self._waited = waited  # This function returns the `ActorCall.waited` of the current call.
         self._reader = reader
         self._keeper = keeper
         self._change = change
@@ -59,7 +62,7 @@ class Timers:
         Args:
             message: A value for `on_receive`, a method such as `Cart.abandon`, or the result of `call`.
             args, kwargs: The arguments of that method.
-            after: The time from the commit on, such as "30m".
+            after: The time from the commit on, such as "30m". After a `sleep` or a `wait_for`, it counts from the end of that wait.
             at: A moment, with a time zone.
             every: The time between ticks. Setting the same one again keeps the time of the next tick.
             cron, tz: A calendar, as for a job. Setting the same one again keeps that time too.
@@ -86,6 +89,9 @@ class Timers:
             change = change._replace(
                 every=period, digest=blake2b(pack((period, digest_of(content, data), headers)), digest_size=8).hexdigest()
             )
+        elif after is not None and self._keeper is not None and self._waited():
+            change = change._replace(at=self._keeper.time_of_call() + self._waited() + _milliseconds(text, "after", after, 0.0))
+            at = datetime.fromtimestamp(change.at / 1000, UTC)
         elif after is not None:
             change = change._replace(after=_milliseconds(text, "after", after, 0.0))
         elif cron is not None:
@@ -109,7 +115,7 @@ class Timers:
         schedule = schedules.cron(cron, tz)
         if not self._keeper.has_format_11():
             raise VersionMismatch(f"the timer {change.name!r} has cron=…, which needs version 0.8.0 on all nodes; upgrade them")
-        plan = first_plan(schedule, self._keeper.time_of_call())
+        plan = first_plan(schedule, self._keeper.time_of_call() + self._waited())
         headers = (change.headers or {}) | {CRON_HEADER: schedule, PLAN_HEADER: plan.note}
         return change._replace(headers=headers, at=plan.due, digest=calendar_digest(schedule))
 

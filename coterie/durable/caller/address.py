@@ -13,9 +13,9 @@ import pykka
 from opentelemetry.context import get_current
 
 from coterie.actors.errors import DeadlineExceeded, InvalidRequest, UndecodablePayload
-from coterie.actors.messages.fields import as_id, to_seconds
+from coterie.actors.messages.fields import to_seconds
 from coterie.actors.orm.transactions import TRANSACTIONS
-from coterie.actors.replication.publish_checks import check_name, check_timeout
+from coterie.actors.replication.publish_checks import check_timeout
 from coterie.actors.runtime import LightFuture, clock
 from coterie.actors.runtime.durations import Duration
 from coterie.actors.runtime.futures import gather, succeeded, then
@@ -33,6 +33,7 @@ from coterie.durable.encoding.mistakes import no_attribute
 from coterie.durable.encoding.names import check_actor_name, check_key
 from coterie.durable.encoding.outputs import mail_of
 from coterie.durable.encoding.replies import replies_of, reply_decoder
+from coterie.durable.encoding.signals import encode_signal, ticket_for
 from coterie.durable.following.positions import StatePosition
 from coterie.durable.hints import AddressOf, Awaited, Keeps, Key, M, M_contra, P, R_co, Receives, S, S_co, T
 from coterie.durable.rows import Rows
@@ -49,11 +50,10 @@ from coterie.state.durable.commands import (
     decode_actor,
     label_in,
     lost_to_damage,
-    ticket_of,
     unknown_actor,
 )
 from coterie.state.durable.key_queries import MAX_PAGE, decode_key, decode_key_page
-from coterie.state.durable.repairs import CancelMessage, CancelOutcome
+from coterie.state.durable.repairs import CancelMessage, CancelOutcome, SignalMessage, SignalOutcome
 from coterie.state.messages import StateRead, request
 from coterie.taskqueue.tasks import deferred
 
@@ -151,18 +151,20 @@ class _Address(Generic[M_contra, R_co, S_co]):
         return call.reply
 
     def _ticket_to_cancel(self, message_id: str | UUID | None) -> bytes:
-        message_id = self._message_id if message_id is None else message_id
-        if message_id is None:
-            raise InvalidRequest(
-                "cancel has no message_id; pass the one with which the message was sent, as in cancel(message_id='order-7')"
-            )
-        return ticket_of(self.name, check_name("message_id", as_id(message_id)), self.key)
+        return ticket_for("cancel", self.name, self.key, self._message_id if message_id is None else message_id)
 
-    def _cancelling(self, message_id: str | UUID | None, found: list[CancelOutcome]) -> deferred.Steps:
-        """Add the outcome to a list."""
-        command = CancelMessage(self.name, self.key, self._ticket_to_cancel(message_id))
+    def _cancel_command(self, message_id: str | UUID | None) -> CancelMessage:
+        return CancelMessage(self.name, self.key, self._ticket_to_cancel(message_id))
+
+    def _signal_command(self, name: str, value: object, message_id: str | UUID | None) -> SignalMessage:
+        ticket = ticket_for("signal", self.name, self.key, self._message_id if message_id is None else message_id)
+        return SignalMessage(self.name, self.key, name, *encode_signal(name, value), ticket)
+
+    def _searching(self, command: CancelMessage | SignalMessage, found: list[str]) -> deferred.Steps:
+        """Cancel or signal a message, and add the answer to a list."""
+        verb = "cancel" if isinstance(command, CancelMessage) else "signal"
         if self._on_commit and (is_open := TRANSACTIONS.is_open) is not None and is_open():
-            raise InvalidRequest("cancel can't wait for the commit; call it after the atomic block, or choose using(on_commit=False)")
+            raise InvalidRequest(f"{verb} can't wait for the commit; call it after the atomic block, or choose using(on_commit=False)")
         link = first_call.within(self._timeout, self._link)
         while not found:
             yield (applied := link.ask(request(command, self._timeout), block=False))
@@ -170,12 +172,12 @@ class _Address(Generic[M_contra, R_co, S_co]):
                 case Stepped(next=int(after)):
                     command = command._replace(after=after)
                 case Stepped(text=outcome):
-                    found.append(CancelOutcome(outcome))
+                    found.append(outcome)
                 case refusal:
                     assert isinstance(refusal, Refused)
                     if not (refusal.text == unknown_actor(self.name) and is_declared(link, self.name)):
                         raise InvalidRequest(refusal.text)
-                    found.append(CancelOutcome.UNKNOWN)
+                    found.append("unknown")
 
     def _position(self) -> StatePosition[Any]:
         return StatePosition(Party(self.name, self.key), partial(read_state, self._cls), self._timeout)
@@ -320,9 +322,28 @@ class ActorAddress(_Address[M_contra, R_co, S_co]):
             NoQuorum, Overloaded, VersionMismatch: Nothing was cancelled.
             Indeterminate: The message may be cancelled. Repeat the call.
         """
-        found: list[CancelOutcome] = []
-        deferred.run(self._cancelling(message_id, found))
-        return found[0]
+        found: list[str] = []
+        deferred.run(self._searching(self._cancel_command(message_id), found))
+        return CancelOutcome(found[0])
+
+    def signal(self, name: str, value: object, *, message_id: str | UUID | None = None) -> SignalOutcome:
+        """Give a value to a message's `wait_for`, and return when a quorum has it.
+
+        The signal may come before that wait, and stays until the message ends. A repeat is safe. This call waits neither for the method nor
+        for the mailbox, and needs no running instance.
+
+        Args:
+            value: Anything that a message could be, except None, with up to 64 KiB.
+            message_id: The id with which the message was sent. The default is that of `using`.
+
+        Raises:
+            InvalidRequest: The actor is unknown or can't wait, or the message has reached its limit of signals.
+            PayloadTooLarge, NoQuorum, Overloaded, DiskFull, VersionMismatch: Nothing was stored.
+            Indeterminate: The signal may be stored. Repeat the call.
+        """
+        found: list[str] = []
+        deferred.run(self._searching(self._signal_command(name, value, message_id), found))
+        return SignalOutcome(found[0])
 
     @overload
     def state(self: AddressOf[Never]) -> S_co: ...
@@ -410,9 +431,15 @@ class AsyncActorAddress(_Address[M_contra, R_co, S_co]):
 
     async def cancel(self, *, message_id: str | UUID | None = None) -> CancelOutcome:
         """Cancel a message of a class with `finish=True`. See `ActorAddress.cancel`."""
-        found: list[CancelOutcome] = []
-        await deferred.arun(self._cancelling(message_id, found))
-        return found[0]
+        found: list[str] = []
+        await deferred.arun(self._searching(self._cancel_command(message_id), found))
+        return CancelOutcome(found[0])
+
+    async def signal(self, name: str, value: object, *, message_id: str | UUID | None = None) -> SignalOutcome:
+        """Give a value to a message's `wait_for`. See `ActorAddress.signal`."""
+        found: list[str] = []
+        await deferred.arun(self._searching(self._signal_command(name, value, message_id), found))
+        return SignalOutcome(found[0])
 
     @overload
     async def state(self: AddressOf[Never]) -> S_co: ...

@@ -126,7 +126,7 @@ class Instance:
             self.actor.node = (AsyncActorNode if definition.is_async else ActorNode)(link, send, inbox, keeper)
             self.actor.token = token
             inbox.refuses = bool(key)
-            self._default("timers", Timers(definition.reader, partial(_change_timer, inbox), keeper))
+            self._default("timers", Timers(definition.reader, partial(_change_timer, inbox), keeper, partial(_time_waited, inbox)))
             if key:
                 self._default("key", key)
 
@@ -285,6 +285,10 @@ class Instance:
         call.main_task = sys.modules["asyncio"].current_task()
         if self._definition.options.finish:
             call.task = call.main_task
+        if self._definition.options.strict and call.has_message:
+            with IMPORTING:
+                from coterie.durable.call.branches import CallBranches
+            call.branches = CallBranches(call)
         try:
             with self._enter_hooks(work) if self._definition.hooks else NO_HOOKS:
                 result = work.function() if call.rows is None else _with_rows(work, call.rows)
@@ -447,6 +451,11 @@ class Instance:
 
 def _change_timer(inbox: object, change: TimerChange) -> None:
     open_call(inbox, "self.timers").change_timer(change)
+
+
+def _time_waited(inbox: object) -> int:
+    call = current_call(inbox)
+    return 0 if call is None else call.waited
 
 
 def _reply(work: Work, result: object) -> Output | None:

@@ -207,9 +207,9 @@ class KeyRunner(Tenure):
     def _done(self, turn: KeyTurn) -> None:
         if turn in self._taken:
             self._stop([self._taken.pop(turn)])
-        elif self.over.done:
-            # The runner has ended, and has already stopped its idle instances. So this instance is stopped directly: `_evict` would scan
-            # all instances again for each call that ends.
+        elif self.over.done or turn.has_left:
+            # A call that has left may not return for days. And a runner that has ended has already stopped its idle instances. So this
+            # instance is stopped directly: `_evict` would scan all instances again for each call that ends.
             turn.shed()
             self._stop([self._kept.pop(turn.key).activation])
         else:

@@ -600,6 +600,10 @@ class LocalRunner:
         if turn.may_resume:
             turn.resume()
 
+    @property
+    def is_crowded(self) -> bool:
+        return False
+
     def has_room_for(self, message: Message) -> bool:
         return True
 

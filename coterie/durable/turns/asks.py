@@ -8,11 +8,11 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Awaitable, Callable
-from enum import Enum, auto
+from enum import Enum, IntEnum, auto
 from functools import partial
 from typing import TYPE_CHECKING, ClassVar, Final, NamedTuple, Protocol
 
-from coterie.actors.errors import AlreadyApplied, Deadlock, InvalidRequest
+from coterie.actors.errors import AlreadyApplied, DeadlineExceeded, Deadlock, InvalidRequest
 from coterie.actors.runtime import LightFuture
 from coterie.durable.encoding.failures import error_of
 from coterie.moved import pickled_as_in_0_10
@@ -22,13 +22,16 @@ from coterie.state.durable.commands import (
     CHANGED,
     DEADLOCK,
     DEADLOCK_AFTER_SENDING,
+    ENDED_AT,
     MAX_MAIL,
     NO_OUTCOME,
     REFUSED,
     Ask,
     Identity,
     Mail,
+    NodeWait,
     Output,
+    PathEvent,
     Step,
     decode_outcomes,
     label_in,
@@ -95,6 +98,27 @@ class OutcomeGate(Protocol):
     @property
     def busy_time(self) -> float: ...
     async def admit_outcome(self) -> None: ...
+
+
+class BranchWork(IntEnum):
+    """Whether the tasks or threads of a call do work outside its waits."""
+
+    NONE = 0
+    MAYBE = 1
+    SOME = 2
+
+
+class Branches(Protocol):
+    """The tasks of a strict coroutine. Any thread may call these methods."""
+
+    def inspect(self, period: int) -> None:
+        """Make the call report `Inspected`."""
+
+    def suspend_timeout(self, is_suspended: bool) -> None:
+        """Stop or restart the clock of the class's `timeout`."""
+
+    def cancel(self) -> None:
+        """Cancel all tasks, before any of them gets a further outcome."""
 
 
 class Wait:
@@ -209,11 +233,15 @@ class _Beginning(Wait):
         settle: Makes a coroutine report `Settled`. Any thread may call it.
         abort: Cancels the whole call of a coroutine soon, unless it has ended by then. Any thread may call it.
         report: Sends an event of a coroutine to the turn.
+        branches: The tasks of its call, if that is a coroutine of a strict class.
+        is_aside: Whether another thread than the call's own has begun the wait.
     """
 
     is_ask: ClassVar[bool] = False
     attempts: int | None = None
     is_strict = False
+    branches: Branches | None = None
+    is_aside = False
     settle: Callable[[], object] | None = None
     abort: Callable[[], object] | None = None
     report: Callable[[WaitEvent], object] | None = None
@@ -236,6 +264,8 @@ class Asked(_Beginning):
     description: Final = "an actor's ask"
     is_ask = True
     timeout: float | None = None  # The ask's timeout in seconds. The call enforces it, not the turn.
+    # This function returns the error of that timeout. The turn needs it for an ask that has begun in an earlier attempt.
+    late: Callable[[], BaseException] = DeadlineExceeded
 
     def __init__(self, ask: Ask, meaning: bytes = b"") -> None:
         super().__init__()
@@ -266,7 +296,7 @@ class Asked(_Beginning):
 class StepStart(_Beginning):
     """The first wait of a step. Its outcome is `RUN`, or an earlier attempt's result."""
 
-    description: Final = "a step"
+    description: ClassVar[str] = "a step"
 
     def __init__(self, name: str) -> None:
         super().__init__()
@@ -286,6 +316,50 @@ class Guard(StepStart):
 
     def __init__(self) -> None:
         super().__init__("self.node.refuse_cancel()")
+
+
+class NodeWaitStart(StepStart):
+    """A sleep, a `wait_for`, or an actor's signal or cancel. The node gives its outcome.
+
+    Attributes:
+        problem: Why the call has dropped the value of the wait that this one continues, unless that has been reported.
+        origin: The time of its message, in Unix milliseconds.
+        ended_after: The milliseconds from `origin` until a sleep or a `wait_for` has ended.
+        was_used: Whether an earlier attempt has gone on with its value.
+    """
+
+    description = "a wait"
+
+    def __init__(self, wanted: NodeWait, problem: str = "") -> None:
+        super().__init__(wanted.name)
+        self.wanted = wanted
+        self.problem = problem
+        self.origin = 0
+        self.ended_after = 0
+        self.was_used = False
+
+    @property
+    def size(self) -> int:
+        target = self.wanted.target
+        return _STEP_BYTES + (0 if target is None else len(target.data) + len(target.key))
+
+    @property
+    def is_timed(self) -> bool:
+        """Whether it is a sleep or a `wait_for`, which has no effect."""
+        return self.wanted.target is None
+
+    @property
+    def event(self) -> PathEvent:
+        target = self.wanted.target
+        return PathEvent(self.wanted.kind, self.entry_id, label=self.name, callee="" if target is None else target.actor)
+
+    @property
+    def stored_form(self) -> NodeWait:
+        return self.wanted._replace(id=self.step.id, topic=self.step.topic, seq=self.step.seq)
+
+    def note_end(self, outcome: Output) -> None:
+        """Take the time of its end from its outcome, or from its mark."""
+        self.ended_after = int((outcome.headers or {}).get(ENDED_AT, self.origin)) - self.origin
 
 
 class StepResult(Wait):
@@ -357,7 +431,18 @@ class MethodEnded(NamedTuple):
     """The coroutine of a strict message has raised, and waits only for running steps."""
 
 
-WaitEvent = StepFailed | Cancelled | Uncancelled | Calm | Interruptible | Woken | Settled | Overtime | MethodEnded
+class Inspected(NamedTuple):
+    """The answer to `Branches.inspect`."""
+
+    period: int
+    work: BranchWork
+
+
+class SignalUsed(NamedTuple):
+    """The value of a `wait_for` fits its type, so the method gets it."""
+
+
+WaitEvent = StepFailed | Cancelled | Uncancelled | Calm | Interruptible | Woken | Settled | Overtime | MethodEnded | Inspected | SignalUsed
 
 
 class Answers:

@@ -14,7 +14,7 @@ import msgspec
 
 from coterie.actors.errors import DiskFull, describe
 from coterie.actors.runtime import LightFuture
-from coterie.durable.turns.asks import RETRY_PAUSE, Asked, Beginning, StepStart
+from coterie.durable.turns.asks import RETRY_PAUSE, Asked, Beginning, NodeWaitStart, StepStart
 from coterie.durable.turns.changed_timers import Revision
 from coterie.sdk.holder import HolderPorts
 from coterie.state.commands import Result, decode_result
@@ -89,7 +89,8 @@ class Batch(msgspec.Struct, eq=False):
         # the message frees its journal, so the cluster could not tell that an earlier attempt has sent the ask, and would send it again.
         self.begun = [wait for wait in self.begun if wait.is_open and not wait.mark_id]
         asks = [wait for wait in self.begun if isinstance(wait, Asked)]
-        self.notes().steps = [wait.step for wait in self.begun if isinstance(wait, StepStart)]
+        self.notes().steps = [wait.step for wait in self.begun if isinstance(wait, StepStart) and not isinstance(wait, NodeWaitStart)]
+        self.notes().waits = [wait.stored_form for wait in self.begun if isinstance(wait, NodeWaitStart)]
         self.notes().meanings = {asked.id: asked.meaning for asked in asks}
         return tuple(asked.ask for asked in asks)
 

@@ -13,7 +13,7 @@ from coterie.durable.turns.commits import BATCH_TIME, TIMEOUT, Batch
 from coterie.durable.turns.row_changes import count_of, freed_by, merge, size_of_changes
 from coterie.durable.turns.surroundings import Surroundings
 from coterie.durable.turns.turn import CallPhase, Effects, Turn, TurnPhase
-from coterie.state.durable.commands import Ending, GrantedKey, KeyCommit, Message, Output, RowChanges, label_in
+from coterie.state.durable.commands import UNTIL_RETRY, Ending, Got, GrantedKey, KeyCommit, Message, Output, RowChanges, label_in
 from coterie.state.durable.row_queries import QUERY, RowPage, RowQuery, RowRange, decode_row_page
 from coterie.state.messages import StateRead
 from coterie.state.tables import pack
@@ -29,11 +29,16 @@ class Obstacle(NamedTuple):
 
     ending: Ending
     error: str
+    # With the ending "wait", the call runs again once one of these waits has its outcome, or else after the pause in milliseconds, if any.
+    waiting: Got | None = None
+    pause: int = 0
 
 
 class TurnOwner(Protocol):
     """The part of a `KeyWorker` that its turns use."""
 
+    @property
+    def is_crowded(self) -> bool: ...
     def collect(self, turn: KeyTurn) -> None: ...
     def follow(self, turn: KeyTurn) -> None: ...
     def has_room_for(self, message: Message) -> bool: ...
@@ -143,11 +148,13 @@ class KeyTurn(Turn):
         if self.call is not CallPhase.IDLE:
             self.drop_call()
         if self._obstacle is not None:
-            ending, error = self._obstacle
+            ending, error = self._obstacle[:2]
         self.ending = self.ending or ending
         self.close()
         batch = self.batch()
         batch.error = error or batch.error
+        if self._obstacle is not None and self.ending == "wait":
+            batch.notes().waiting = self._obstacle.waiting
 
     def cut_off(self) -> None:
         # The grant ends while the call may still run. The call stays ABANDONED, so it adds no effect, unlike after `give_back`.
@@ -205,6 +212,31 @@ class KeyTurn(Turn):
     def _opened(self) -> None:
         self._owner.collect(self)
 
+    # -- a strict call that only waits ------------------------------------------------------------------------------------------
+
+    @property
+    def may_leave(self) -> bool:
+        return True
+
+    @property
+    def has_left(self) -> bool:
+        return self._obstacle is not None and self._obstacle.ending == "wait"
+
+    @property
+    def is_crowded(self) -> bool:
+        return self._owner.is_crowded
+
+    @property
+    def is_at_rest(self) -> bool:
+        return super().is_at_rest and not self._reads
+
+    def leave(self, waiting: Got, seconds: float) -> None:
+        pause = 0 if seconds == math.inf else min(math.floor(seconds * 1000) + 1, UNTIL_RETRY // 4)
+        self._obstacle = Obstacle("wait", "", waiting, pause)
+        self.version = -1  # The call may catch `Abandoned`, and go on changing its instance. See `obstruct`.
+        self.close()
+        self._abandon()
+
     # -- rows -------------------------------------------------------------------------------------------------------------------
 
     def read_rows(self, wanted: RowRange, read: RowRead) -> None:
@@ -242,6 +274,8 @@ class KeyTurn(Turn):
 
     @property
     def _why_closing(self) -> str:
+        if self.has_left:
+            return "the call only waits, so it leaves its process"
         return "its rows can't be read" if self._obstacle is not None else super()._why_closing
 
     def _abandon(self) -> Abandoned:
@@ -264,6 +298,8 @@ class KeyTurn(Turn):
     def _pause_after(self) -> int:
         if self._retry is not None:
             return self._retry.pause
+        if self._obstacle is not None and self.ending == "wait":
+            return self._obstacle.pause
         return READ_PAUSE if self.ending == "retry" else 0
 
     def next_commit(self) -> tuple[KeyCommit, Batch]:

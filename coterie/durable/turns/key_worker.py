@@ -337,6 +337,11 @@ class KeyWorker:
         elif before is not KeyPhase.ANSWERED:
             self._move(turn, KeyPhase.ANSWERED, self._ports.now() + RESUME_AFTER)
 
+    @property
+    def is_crowded(self) -> bool:
+        """Whether half of the room for waiting calls is in use."""
+        return self._waiting_share >= 0.5 or self.memory.is_full_of_waiting
+
     def has_room_for(self, message: Message) -> bool:
         """Return whether a turn may go on with a message that the cluster hasn't chosen."""
         is_avoided = self._waiting_methods and self._is_at_limit and label_in(message.headers) in self._waiting_methods

@@ -11,8 +11,9 @@ from collections.abc import Iterable, Sequence
 from itertools import count, takewhile
 
 from coterie.actors.errors import InvalidRequest
-from coterie.durable.turns.asks import Asked, Beginning, StepStart, Wait, beginning_of
+from coterie.durable.turns.asks import Asked, Beginning, NodeWaitStart, StepStart, Wait, beginning_of
 from coterie.state.durable.commands import JournalPage, Output, Recorded, id_is_used, key_in, label_in, mark_of
+from coterie.state.durable.paths import describe_event
 from coterie.state.tables import text_key
 
 _Kind = tuple[str, str, str]  # The kind of an ask is its callee, the callee's key, and the method.
@@ -165,6 +166,8 @@ def listed(names: Iterable[str]) -> str:
 
 def describe_wait(wait: Wait) -> str:
     start = beginning_of(wait)
+    if isinstance(start, NodeWaitStart):
+        return describe_event(start.event)
     return _name_of(start.ask.actor if isinstance(start, Asked) else "", start.name)
 
 

@@ -12,13 +12,13 @@ from typing import Final
 
 import msgspec
 
-from coterie.actors.errors import AlreadyApplied, CallCancelled, DeadlineExceeded, GaveUp
+from coterie.actors.errors import AlreadyApplied, CallCancelled, DeadlineExceeded, GaveUp, TooManyWaits
 from coterie.actors.runtime.timeouts import cause_of
 from coterie.durable.encoding.failures import is_deliberate, is_overtime, is_unstorable
 from coterie.durable.encoding.step_errors import decode_step_error
 from coterie.durable.turns.asks import Asked, Beginning, Cancelled, Wait, error_for
 from coterie.durable.turns.replay import Replay, describe_wait
-from coterie.state.durable.commands import Identity, Mark, MarkedAsk, MarkKind, Output, Recorded, key_in, mark_of
+from coterie.state.durable.commands import MAX_ASKS, UNDO_WAITS, Identity, Mark, MarkedAsk, MarkKind, Output, Recorded, key_in, mark_of
 from coterie.state.tables import text_key
 
 FINAL: Final = (MarkKind.GAVE_UP, MarkKind.CANCELLED)  # Failures of these kinds stay stored, however an attempt ends.
@@ -232,4 +232,13 @@ def error_of_mark(wait: Beginning, outcome: Output) -> BaseException:
             )
         case MarkKind.CANCELLED:
             return CallCancelled(f"the message was cancelled at {describe_wait(wait)}; any actors that it has asked continue their work")
+        case MarkKind.EXHAUSTED:
+            return too_many_waits(wait)
     return DeadlineExceeded(text)
+
+
+def too_many_waits(wait: Beginning) -> TooManyWaits:
+    return TooManyWaits(
+        f"{describe_wait(wait)} has not begun, because the message has reached its limit of {MAX_ASKS:,} waits, and keeps only "
+        f"{UNDO_WAITS} more to undo its work; wait longer between polls, or continue in a new message with tell or a timer"
+    )

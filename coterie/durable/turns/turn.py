@@ -24,12 +24,13 @@ from coterie.durable.turns.asks import (
     AttemptEnded,
     Beginning,
     Guard,
+    NodeWaitStart,
     StepFailed,
     StepResult,
     StepStart,
     WaitEvent,
 )
-from coterie.durable.turns.calendar import next_plan
+from coterie.durable.turns.calendar import next_plan, time_of
 from coterie.durable.turns.changed_timers import ChangedTimers
 from coterie.durable.turns.commits import TIMEOUT, Batch
 from coterie.durable.turns.finishing_waits import FinishingWaits
@@ -46,13 +47,16 @@ from coterie.durable.turns.verdicts import FailedAttempt, Verdict, verdict_for
 from coterie.durable.turns.waits import Waits
 from coterie.proto.packing import pack
 from coterie.proto.record_batch import CRON_HEADER, UNPLANNED_HEADER
+from coterie.state.durable import resting_callees
 from coterie.state.durable.commands import (
     ENDED,
+    KEPT_TEXT,
     MAILBOX,
     SKIPPED,
     SUSPICIOUS,
     UNTIL_RETRY,
     ActorRecord,
+    Got,
     GrantedKey,
     Identity,
     JournalPage,
@@ -526,6 +530,8 @@ class Turn:
             self._cursor.change_pace()
         if self._cursor is not None and self._cursor.departure is not None:
             self.batch().notes().paths.append(PathNote(*Identity.of(message)[:2], departure=self._cursor.departure))
+        if isinstance(waits, StrictWaits):
+            waits.note_failure()
         verdict = self._verdict(message, error, self.attempt)
         if self._runs is not None or self._has_journal(message) or verdict is Verdict.RETRY:
             self._reports.fail("cancelled" if waits is not None and waits.is_own_cancel(error) else "failed", describe(error))
@@ -564,6 +570,8 @@ class Turn:
         pause = pause_after(self.attempt, rules, self._around.max_backoff, (self._around.actor, self.key, message.topic, message.seq), cap)
         if isinstance(waits, StrictWaits) and waits.pause is not None:
             pause = waits.pause
+            if waits.waiting is not None:
+                self.batch().notes().waiting = waits.waiting
         if (self.is_strict or not rules.attempts) and waits is not None and waits.unstorable is not None:
             # The message waits for an operator, because each retry would repeat the step whose result can't be stored, and fail again.
             pause = UNTIL_RETRY / 1000
@@ -696,7 +704,7 @@ class Turn:
         """Report a dropped call. If a step was cut off, the attempt counts as lost."""
         runs_step = self._waits is not None and self._waits.runs_step
         if not (self.lost or runs_step or self._reports.has_cut_step):
-            self._reports.event = "stopped"
+            self._reports.event = "waiting" if self.has_left else "stopped"
             self._end_run(message)
 
     def _take_runs(self) -> tuple[Run, ...]:
@@ -724,14 +732,20 @@ class Turn:
             return
         if isinstance(wait, StepStart) and not self._around.has_format_11():
             raise VersionMismatch(f"the step {wait.name!r} has not run, because it needs version 0.8.0 on all nodes; upgrade them")
-        if wait.give_up_after is not None or isinstance(wait, Guard):
+        if isinstance(wait, NodeWaitStart):
+            if not (self._around.strict or self.is_strict):
+                raise self._lacks_strict(wait.wanted.kind.value)
+            assert self.current is not None
+            wait.origin = time_of(self.current)
+        elif wait.give_up_after is not None or isinstance(wait, Guard):
             self._check_marks("refuse_cancel" if isinstance(wait, Guard) else "give_up_after", has_message)
         self._waits = self._waits or self._new_waits(self.current if has_message else None, wait.blocks)
         if isinstance(self._waits, StrictWaits):
             self._waits.add(wait, is_limited=self._around.limits_asks)
         else:
-            if wait.attempts is not None:  # The method could catch an error here, and take it for the step's own.
-                self._waits.failure = self._waits.failure or self._lacks_strict("attempts")
+            # The method could catch an error here, and take it for the wait's own.
+            if feature := wait.wanted.kind.value if isinstance(wait, NodeWaitStart) else "attempts" if wait.attempts is not None else "":
+                self._waits.failure = self._waits.failure or self._lacks_strict(feature)
             self._waits.add(wait, is_closing=self.is_closing, is_limited=self._around.limits_asks, is_fresh=self._is_fresh)
         # Only a wait for another actor lets other suspected messages run. A step or a replay runs in this process, and could kill it.
         if self._suspicion is not None and self._waits.needs_callee(wait):
@@ -827,7 +841,7 @@ class Turn:
             event.wait.resolve(event.error)
 
     def _note_step_error(self, wait: Beginning, error: BaseException) -> None:
-        if isinstance(wait, StepStart) and self._waits is not None and self._waits.has_step(wait):
+        if isinstance(wait, StepStart) and not isinstance(wait, NodeWaitStart) and self._waits is not None and self._waits.has_step(wait):
             self._reports.fail_step(wait.entry_id, error)
             self._reports.has_cut_step |= self._waits.runs_step and not isinstance(error, Exception)
 
@@ -899,6 +913,49 @@ class Turn:
             self._waits.note_order(is_final=False)
         self._end_waits(error)
         return error
+
+    # -- a strict call that only waits ------------------------------------------------------------------------------------------
+
+    @property
+    def may_leave(self) -> bool:
+        """Whether such a call may leave its process. A named actor keeps its turn."""
+        return False
+
+    @property
+    def has_left(self) -> bool:
+        return False
+
+    @property
+    def is_crowded(self) -> bool:
+        """Whether so many calls wait in this process that none should stay needlessly."""
+        return False
+
+    @property
+    def is_at_rest(self) -> bool:
+        """Whether the cluster has all that the call has done."""
+        return self._batch is None and self._storing is None
+
+    def leave(self, waiting: Got, seconds: float) -> None:
+        """End the turn until an outcome arrives, or for so long. It needs `may_leave`."""
+        raise NotImplementedError
+
+    def note_waiting(self, waiting: Got) -> None:
+        """Store that the current call only waits, so its earlier failures are over."""
+        self.batch().notes().waiting = waiting
+        self._forget_failures()
+
+    def note_dropped(self, text: str) -> None:
+        """Report a signal that the current call has dropped."""
+        self.note(f"it has dropped {text}")
+        self._reports.findings += (f"it has dropped {text}"[:KEPT_TEXT],)
+        self._around.alert(f"has dropped {text}; send a value of the type that its wait_for names", self.key)
+
+    def read_callees(self, then: Callable[[resting_callees.Rest], object]) -> None:
+        def take(read: LightFuture) -> None:
+            then(resting_callees.decode_rest(read.get()) if read.error is None else resting_callees.Rest.WORKING)
+
+        read = StateRead(resting_callees.QUERY, pack((self._around.actor, self.key)), TIMEOUT, "local")
+        self._ports.when_done(self._ports.ask(read), take)
 
     # -- time -------------------------------------------------------------------------------------------------------------------
 
@@ -1030,7 +1087,7 @@ class Turn:
                 if isinstance(wait, StepStart) and wait.is_open:
                     self._reports.skip_step(wait.entry_id)
                 continue
-            if isinstance(wait, StepStart):
+            if isinstance(wait, StepStart) and not isinstance(wait, NodeWaitStart):
                 wait.answer(RUN)
             else:
                 self.read_outcome(wait)

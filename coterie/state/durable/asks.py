@@ -146,6 +146,11 @@ class Asks:
 
     # -- reads ------------------------------------------------------------------------------------------------------------------
 
+    @property
+    def count(self) -> int:
+        """The number of messages for which asks are open."""
+        return len(self._by_ticket)
+
     def has_any(self, name: str) -> bool:
         """Return False only if an actor has neither open asks nor answers."""
         return bool(self.open or self.answers[name])

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import islice
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from coterie.proto.formats import FORMAT_13
 from coterie.proto.record_batch import KEY_HEADER
@@ -16,9 +16,11 @@ from coterie.state.durable.asks import Party
 from coterie.state.durable.commands import ENDED, ActorRecord, Identity, Message, Output, Run, Waiting, size_of
 from coterie.state.durable.keys import GRANT_MESSAGES
 from coterie.state.durable.mailbox import PAGE_BYTES, PAGE_MESSAGES
-from coterie.state.durable.repairs import CancelMessage, CancelOutcome, Cancels, id_of_message
-from coterie.state.durable.table import ActorTable
+from coterie.state.durable.repairs import CancelMessage, CancelOutcome, Cancels, SignalMessage, id_of_message
 from coterie.state.durable.tombstones import removed_at, tombstone_for
+
+if TYPE_CHECKING:
+    from coterie.state.durable.table import ActorTable
 
 _TEXT: Final = "the message was cancelled before it had begun a step or an ask"
 # The bytes of this reply are part of the protocol. The caller's `error_of` builds the exception from the reply's header.
@@ -39,15 +41,25 @@ def cancel_message(table: ActorTable, command: CancelMessage, index: int) -> Res
     if command.ticket and not table.receipts.waits(command.ticket):
         return _answer(_outcome_of_ended(table, command.ticket))
     party = Party(command.actor, command.key)
+    found = find_message(table, party, command)
+    if isinstance(found, int):
+        return Stepped({}, found)
+    # If a ticket still waits but its message is not in the mailbox, the message has ended, and its reply is in the outbox.
+    if found is None:
+        return _answer(CancelOutcome.TOO_LATE if command.ticket else CancelOutcome.UNKNOWN)
+    return _cancel(table, party, *found)
+
+
+def find_message(table: ActorTable, party: Party, command: CancelMessage | SignalMessage) -> tuple[int, Waiting] | int | None:
+    """Return a message with its position, or the position after which to search on."""
     size = 0
     for seen, (position, waiting) in enumerate(mailbox_of(table, party, command.after), 1):
         if waiting.ticket == command.ticket if command.ticket else id_of_message(waiting.message) == command.message:
-            return _cancel(table, party, position, waiting)
+            return position, waiting
         size += size_of(waiting.message)
         if seen == command.most or size >= PAGE_BYTES:
-            return Stepped({}, position)
-    # If a ticket still waits but its message is not in the mailbox, the message has ended, and its reply is in the outbox.
-    return _answer(CancelOutcome.TOO_LATE if command.ticket else CancelOutcome.UNKNOWN)
+            return position
+    return None
 
 
 def _answer(outcome: CancelOutcome) -> Stepped:

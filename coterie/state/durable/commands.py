@@ -39,6 +39,10 @@ MAX_ROW_ID: Final = 400  # The id of a row has at most this many bytes in UTF-8.
 MAX_SHELVES: Final = 64  # A class can declare at most this many collections of rows.
 MAX_COMMITS: Final = 4096  # One command carries at most this many commits of keys.
 MAX_ASKS: Final = 20_000  # One message can make at most this many asks and steps.
+UNDO_WAITS: Final = 100  # A strict message that has reached that limit may begin so many further waits, to undo its work.
+MAX_SIGNAL: Final = 64 << 10  # The value of a signal has at most this many bytes.
+MAX_SIGNALS: Final = 1000  # One message can get at most this many signals, including the dropped ones.
+MAX_SIGNAL_TOTAL: Final = 1 << 20  # The signals of one message have at most this many bytes together.
 MAX_SHOWN_EVENTS: Final = 200  # The most events on each side of a `Departure`, and so the most that an operator waives at once.
 MAX_METHODS: Final = 256  # `KeyCommits.waiting_methods` lists at most this many methods.
 SUSPICIOUS: Final = 2  # After this many turns without progress, a message is suspected of killing the processes that run it.
@@ -65,6 +69,11 @@ CHANGED: Final = "changed"  # The ask was repeated with other arguments than the
 NO_OUTCOME: Final = "no outcome"
 ENDED: Final = "ended"  # The callee has raised the error, but the callee's message must never run again.
 
+# The outcome of a `wait_for` has one of these as its `target`, unless the timeout has expired.
+SIGNALLED: Final = "signalled"
+DROPPED: Final = "dropped"  # The value did not fit its type, so a further wait has taken over.
+ENDED_AT: Final = "\x1ft"  # This header of an outcome has the Unix time in milliseconds at which a sleep or a `wait_for` has ended.
+
 # A message whose step has a result that can't be stored pauses until an operator retries it. That pause is a century in milliseconds.
 UNTIL_RETRY: Final = 36_500 * 86_400_000
 
@@ -76,6 +85,7 @@ Name = Annotated[str, Meta(min_length=1, max_length=MAX_NAME)]
 Key = Annotated[str, Meta(min_length=1, max_length=MAX_KEY)]
 Text = Annotated[str, Meta(max_length=4096)]
 Data = Annotated[bytes, Meta(max_length=MAX_DATA)]
+SignalData = Annotated[bytes, Meta(max_length=MAX_SIGNAL)]
 State = Annotated[bytes, Meta(max_length=MAX_GROWN_STATE)]
 Number = Annotated[int, Meta(ge=0, le=1 << 62)]
 Seconds = Annotated[int, Meta(ge=0, le=1 << 20)]
@@ -90,7 +100,8 @@ Headers = Annotated[dict[str, str], Meta(max_length=128)] | None
 Condition = Literal["running", "retrying", "hung", "failed", "stopped"]
 # An `Ending` says how a commit ends its grant, which is a worker's right to run a key. With "", the grant goes on. With "retry", the key
 # runs again after a pause. With "decline", another worker must try. With "park", the key waits because no worker can read its state.
-Ending = Literal["", "done", "delete", "retry", "decline", "park"]
+# From format 14 on, "wait" means that the call only waits, and runs again with its next outcome, or after the pause if there is one.
+Ending = Literal["", "done", "delete", "retry", "decline", "park", "wait"]
 
 
 class Mail(NamedTuple):
@@ -258,9 +269,11 @@ class MarkKind(StrEnum):
 
     RAISED = "raised"  # A step has raised a deliberate error.
     TIMED_OUT = "timed out"  # The `timeout` of an ask has passed.
-    INTERRUPTED = "interrupted"  # The call has cancelled its own wait.
+    # The call has cancelled its own wait. For a sleep or a `wait_for`, the mark has no outcome, since that is no failure.
+    INTERRUPTED = "interrupted"
     GAVE_UP = "gave up"
     CANCELLED = "cancelled"  # This wait has raised `CallCancelled`.
+    EXHAUSTED = "exhausted"  # From format 14 on, this wait has raised `TooManyWaits`.
     GUARD = "guard"  # The call refuses `cancel` from here on.
     # Marks of the following kinds have no outcome.
     CLOCK = "clock"  # The mark records when a wait with `give_up_after` first began. Its label is the last error.
@@ -294,10 +307,41 @@ class EventKind(StrEnum):
 
     STEP = "step"  # The method has begun a step, or has called `refuse_cancel`.
     ASK = "ask"  # The method has begun an ask.
+    SLEEP = "sleep"
+    WAIT_FOR = "wait_for"
+    SIGNAL = "signal"  # The method has begun to signal another message.
+    CANCEL = "cancel"  # The method has begun to cancel another message.
     PATCH = "patch"  # `patched` has answered True.
     ENDED = "ended"  # The method has got the outcome of the wait, or has stopped the wait.
     WAIVED = "waived"  # An operator has accepted that the method no longer asks for the wait.
     FORGOTTEN = "forgotten"  # An operator has accepted that the wait no longer ends at its place in the path.
+
+
+TIMED_WAITS: Final = (EventKind.SLEEP, EventKind.WAIT_FOR)
+NODE_WAITS: Final = (*TIMED_WAITS, EventKind.SIGNAL, EventKind.CANCEL)
+
+
+class Target(NamedTuple):
+    """The message that an actor signals or cancels."""
+
+    actor: Name
+    key: Text
+    ticket: Id
+    data: SignalData = b""
+    cls: Text = ""
+
+
+class NodeWait(NamedTuple):
+    """The beginning of one of the `NODE_WAITS`. See `node_waits`, and `Ask` for its id."""
+
+    id: Id
+    topic: Text
+    seq: Number
+    kind: EventKind
+    name: Text  # The name of the sleep or the signal. A cancel has none.
+    milliseconds: Annotated[int, Meta(ge=0, le=1 << 50)] | None = None  # The duration or the timeout. None means for ever.
+    dropped: Ticket = b""  # The id of the `wait_for` that this one continues, because the value of that one did not fit.
+    target: Target | None = None
 
 
 class PathEvent(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
@@ -307,9 +351,10 @@ class PathEvent(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
     wait: Id
     # The seconds for which a replay may stall before this event, apart from a margin.
     seconds: Timeout = 0.0
-    # An event that begins a wait has the name of the step or the patch, or the label of the ask's message.
+    # An event that begins a wait has the name of the step or the patch, or the label of the ask's message. An event that ends a
+    # `wait_for` has the name of the signal, if the method has got a value that fits.
     label: Text = ""
-    callee: Text = ""  # An event that begins an ask has the name of the asked actor.
+    callee: Text = ""  # An event that begins an ask, a signal or a cancel has the name of the other actor.
     lasted: Timeout = 0.0  # An event that gives a coroutine an outcome has the seconds for which the coroutine has waited.
     # This marks the first event of an attempt that has got the earlier outcomes at once, however long they had lasted.
     follows_quick_replay: bool = False
@@ -341,6 +386,9 @@ class PathNote(msgspec.Struct, array_like=True):
     events: list[PathEvent] = []
     tries: Tries | None = None
     departure: Departure | None = None
+    # A call that leaves its process lists its paused waits and its asks with a timeout here, each with the seconds until that timeout, if
+    # any. The list replaces the earlier one.
+    left: dict[Id, Timeout | None] | None = None
 
 
 class StoredPath(msgspec.Struct, array_like=True):
@@ -352,6 +400,8 @@ class StoredPath(msgspec.Struct, array_like=True):
     departure: Departure
     is_cancelled: bool  # Whether the next wait without an outcome must raise `CallCancelled`.
     is_too_late: bool  # Whether the cluster answers a further `cancel` with "too_late".
+    left: dict[bytes, float | None] = {}  # The latest `PathNote.left`, with the seconds that remain by now.
+    outcomes: dict[bytes, Output] = {}  # The small outcomes by the ids of their entries, which saves a read for each.
 
 
 class Notes(msgspec.Struct, array_like=True):
@@ -376,6 +426,9 @@ class Notes(msgspec.Struct, array_like=True):
     started: list[Step] = []
     marks: list[Mark] = []  # From format 13 on, this lists the marks to store or remove.
     paths: list[PathNote] = []  # From format 14 on, this lists the additions to the paths of strict messages, in their order.
+    waits: list[NodeWait] = []  # From format 14 on, this lists the node waits that begin with this commit.
+    # From format 14 on, a call that only waits names the entries whose outcomes it lacks. With an ending, the call has left its process.
+    waiting: Got | None = None
 
 
 class Recorded(NamedTuple):
@@ -422,6 +475,14 @@ _MARK_KINDS: Final = {kind.encode(): kind for kind in MarkKind}
 def mark_of(entry: _Entry) -> MarkKind | None:
     """Return the kind of a journal's entry, or None for an ask or a step."""
     return None if entry.callee else _MARK_KINDS.get(entry.meaning)
+
+
+_WAIT_KINDS: Final = {kind.encode(): kind for kind in NODE_WAITS}
+
+
+def kind_of_wait(entry: _Entry) -> EventKind | None:
+    """Return the kind of a journal's entry if it is one of the `NODE_WAITS`."""
+    return None if entry.callee else _WAIT_KINDS.get(entry.meaning)
 
 
 class Attempt(NamedTuple):
@@ -478,8 +539,8 @@ def cut(data: bytes) -> Cut:
 
 
 # "resumed" means that an attempt begins with a journal. "retried" and "stopped" end an attempt, and the other events end its message.
-# "passed" means that the message needed no call.
-RunEvent = Literal["resumed", "retried", "stopped", "passed", "succeeded", "failed", "letter", "skipped", "cancelled", "unknown"]
+# "passed" means that the message needed no call. From format 14 on, "waiting" ends an attempt whose call has left its process to wait.
+RunEvent = Literal["resumed", "retried", "stopped", "waiting", "passed", "succeeded", "failed", "letter", "skipped", "cancelled", "unknown"]
 
 
 class Run(msgspec.Struct, array_like=True, gc=False):

@@ -23,6 +23,7 @@ class Entry(msgspec.Struct, array_like=True):
     """An ask, a step, or from format 13 on a mark.
 
     A mark has its `MarkKind` as `meaning`, and the id of its ask or step as `digest`. Otherwise it is stored like a step.
+    From format 14 on, a node wait has its `EventKind` as `meaning`, and its due time as `digest`.
     `begun`, `arrived` and `got` are values of `Journal.count`, or else 0.
     """
 

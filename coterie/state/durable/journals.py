@@ -22,11 +22,15 @@ from coterie.state.durable import paths
 from coterie.state.durable.asks import Answer, Asks, OpenAsk, Origin, Party
 from coterie.state.durable.commands import (
     DEADLOCK,
+    ENDED_AT,
     MAILBOX,
     REFUSED,
+    TIMED_WAITS,
     ActorRecord,
     Ask,
     Checkpoint,
+    EventKind,
+    Got,
     Identity,
     JournalPage,
     KeyCommit,
@@ -41,6 +45,7 @@ from coterie.state.durable.commands import (
     Waiting,
     is_of_format_11,
     key_in,
+    kind_of_wait,
     label_in,
     mark_of,
     size_of,
@@ -53,6 +58,8 @@ SWEEP_STEP: Final = 256  # A command stops freeing journals that have lost their
 DISMISSED_TIME: Final = 30 * 86_400_000  # A dismissed dead letter keeps its journal for this many milliseconds.
 REQUEST_ID: Final = text_key("cancel")  # This is the id of the journal entry that records a request to cancel the message.
 MAX_LATE_BYTES: Final = 8 << 20  # The errors in `JournalPage.late` take at most this many bytes together.
+SMALL_OUTCOME: Final = 4096  # The page of a strict journal includes each outcome of up to this many bytes, while it has room.
+MAX_OUTCOME_BYTES: Final = 4 << 20  # The outcomes in such a page take at most this many bytes together.
 _LAST: Final = b"\xff" * 41  # A prefix plus these bytes sorts after every row with that prefix, so the sum ends a range scan.
 
 
@@ -63,6 +70,10 @@ class Journals(dict[str, JournalRows]):
 
     Args:
         error_of: Returns the error with which an actor keeps failing, or "".
+
+    Attributes:
+        on_outcome: Called with the id of each ask or node wait that has got its outcome.
+        on_stop: Called for an entry without an outcome, for which its call no longer waits.
     """
 
     def __init__(
@@ -75,6 +86,8 @@ class Journals(dict[str, JournalRows]):
         self._asks = asks
         self._clock = clock
         self.orphans = tables.open(ORPHANS)
+        self.on_outcome: Callable[[Party, bytes], object] = lambda party, entry_id: None
+        self.on_stop: Callable[[Party, Entry], object] = lambda party, entry: None
         asks.on_answer = self._answered
 
     def add_actor(self, name: str) -> None:
@@ -167,6 +180,7 @@ class Journals(dict[str, JournalRows]):
             # The callee has succeeded or still may, so the caller need not keep the callee's journal for another run.
             self._let_go(name, row, entry)
         self._note_outcome(name, row, entry, reply)
+        self.on_outcome(ask.caller, ask.id)
 
     def _note_outcome(self, name: str, row: bytes, entry: Entry, outcome: Output) -> None:
         entry.arrived = self._next_count(name, row)
@@ -224,6 +238,46 @@ class Journals(dict[str, JournalRows]):
             self._actors[name].unused = notes.unused
             self._actors[name].unused_at = self._clock.time
 
+    # -- node waits -------------------------------------------------------------------------------------------------------------
+
+    def begin_wait(self, party: Party, topic: str, seq: int, entry: Entry) -> bool:
+        """Record a node wait. Returns whether it needs an outcome."""
+        rows = self[party.actor]
+        row, journal = self._open(party, topic, seq)
+        rows.journals.replace(row, journal)
+        if (earlier := rows.entries.get(row + entry.id)) is None:
+            if self._is_used(party, entry.id):
+                return False
+            rows.entries.add(row + entry.id, msgspec.structs.replace(entry, begun=journal.count))
+            return True
+        if earlier.meaning != entry.meaning or earlier.label != entry.label or earlier.callee is not None:
+            return False
+        # A refused signal or cancel has had no effect, so the call may try it again.
+        kept = self._asks.kept[party.actor]
+        if earlier.size and kept[row[:16] + entry.id].reply.target == REFUSED:
+            kept.remove(row[:16] + entry.id)
+            earlier.size = earlier.arrived = 0
+            rows.entries.replace(row + entry.id, earlier)
+        return not earlier.size
+
+    def end_wait(self, party: Party, topic: str, seq: int, wait_id: bytes, outcome: Output) -> None:
+        """Store the outcome of a node wait."""
+        row = journal_key(party.key, topic, seq)
+        self._asks.kept[party.actor].add(row[:16] + wait_id, Answer(Origin(topic, seq, 0), b"", outcome))
+        self._note_outcome(party.actor, row, self[party.actor].entries[row + wait_id], outcome)
+        self.on_outcome(party, wait_id)
+
+    def has_outcome(self, party: Party, waiting: Got) -> bool:
+        """Return whether any of these waits has its outcome, or has not begun."""
+        row = journal_key(party.key, waiting.topic, waiting.seq)
+        return any(entry is None or entry.size for entry in (self[party.actor].entries.get(row + each) for each in waiting.ids))
+
+    def _stop_wait(self, party: Party, row: bytes, wait_id: bytes) -> Entry | None:
+        """Return the entry of a wait for which the call no longer waits, if it has one."""
+        if (entry := self[party.actor].entries.get(row + wait_id)) is not None and not entry.size:
+            self.on_stop(party, entry)
+        return entry
+
     # -- the paths of strict messages -------------------------------------------------------------------------------------------
 
     def is_strict(self, party: Party, topic: str, seq: int) -> bool:
@@ -238,6 +292,9 @@ class Journals(dict[str, JournalRows]):
                 journal.is_new = journal.has_steps = True
                 self[party.actor].journals.replace(row, journal)
                 paths.store_note(self[party.actor].entries, row, note, journal.count, self._clock.time)
+                for event in note.events:
+                    if event.kind is EventKind.WAIVED:
+                        self._stop_wait(party, row, event.wait)
 
     # -- marks ------------------------------------------------------------------------------------------------------------------
 
@@ -247,14 +304,12 @@ class Journals(dict[str, JournalRows]):
 
     def page(self, party: Party, topic: str, seq: int, now: float) -> JournalPage:
         """Return all that the next attempt at a message must know."""
+        if self.is_strict(party, topic, seq) and (journal := self.find(party, topic, seq)) is not None:
+            return self._strict_page(party, journal, now)
         if (recorded := self.read(party, topic, seq)) is None:
             return JournalPage(None)
         entries = list(self.entries(party.actor, journal_key(party.key, topic, seq)))
         page = JournalPage(recorded, age=max(0.0, now - min((each.since for each in entries), default=now)))
-        if self.is_strict(party, topic, seq):
-            row = journal_key(party.key, topic, seq)
-            page.path = paths.read_path(entries, now, self._is_pending(party.actor, row), self._is_too_late(party.actor, row))
-            return page
         size = 0
         for entry in entries:
             if mark_of(entry) is MarkKind.CLOCK:
@@ -265,6 +320,21 @@ class Journals(dict[str, JournalRows]):
                 size += entry.size
                 page.late[entry.id] = outcome if size <= MAX_LATE_BYTES else None
         return page
+
+    def _strict_page(self, party: Party, journal: Journal, now: float) -> JournalPage:
+        # A call that waits reads this page whenever it wakes, so the entries are scanned only once.
+        row = journal_key(party.key, journal.topic, journal.seq)
+        entries = sorted(self.entries(party.actor, row), key=lambda entry: entry.begun)
+        is_too_late = any(map(_is_failure, entries))
+        path = paths.read_path(entries, now, not is_too_late and any(each.id == REQUEST_ID for each in entries), is_too_late)
+        recorded = [_recorded(journal, each) for each in entries if mark_of(each) is not MarkKind.PATH or each.id == paths.FIRST_ID]
+        kept = self._asks.kept[party.actor]
+        room = MAX_OUTCOME_BYTES
+        for each in recorded:
+            if 0 < each.size <= min(room, SMALL_OUTCOME) and (answer := kept.get(row[:16] + each.id)) is not None:
+                path.outcomes[each.id] = answer.reply
+                room -= each.size
+        return JournalPage(recorded, max(0.0, now - min(each.since for each in entries)), path=path)
 
     def request_cancel(self, party: Party, identity: Identity) -> bool:
         """Ask a message that has a journal to end. Returns False if that is too late."""
@@ -284,7 +354,7 @@ class Journals(dict[str, JournalRows]):
         return self[name].entries.get(row + REQUEST_ID) is not None and not self._is_too_late(name, row)
 
     def _is_too_late(self, name: str, row: bytes) -> bool:
-        return any(each.is_final or (each.size and mark_of(each)) for each in self.entries(name, row))
+        return any(map(_is_failure, self.entries(name, row)))
 
     def _take_mark(self, party: Party, mark: Mark) -> None:
         rows = self[party.actor]
@@ -311,9 +381,12 @@ class Journals(dict[str, JournalRows]):
         rows.journals.replace(row, journal)
         entry = Entry(mark.id, mark.wait, mark.kind.encode(), label=mark.label, begun=journal.count, since=since)
         rows.entries.add(row + mark.id, entry)
+        stopped = self._stop_wait(party, row, mark.wait) if self._clock.format >= FORMAT_14 else None
         if mark.outcome is None:
             return
         outcome = mark.outcome._replace(target=mark.kind.value)
+        if stopped is not None and kind_of_wait(stopped) in TIMED_WAITS:
+            outcome = outcome._replace(headers={ENDED_AT: str(self._clock.milliseconds)})
         if (ask := mark.ask) is not None:
             callee = Party(ask.actor, ask.key)
             # The ask may have failed before it was sent. Without an entry, the next attempt would mistake a later ask for the failed ask.
@@ -411,6 +484,7 @@ class Journals(dict[str, JournalRows]):
         for entry in self.entries(party.actor, row):
             if not entry.size:  # The call stops waiting for its unanswered asks, but their answers are still stored when they arrive.
                 self._asks.withdraw(party, entry.id)
+                self.on_stop(party, entry)
 
     def requeued(self, party: Party, header: str) -> None:
         """Note that a message is in a mailbox again."""
@@ -468,6 +542,7 @@ class Journals(dict[str, JournalRows]):
                 self._asks.kept[name].remove(row[:16] + entry.id)
             elif journal.key is not None:
                 self._asks.drop(Party(name, journal.key), entry.id)
+                self.on_stop(Party(name, journal.key), entry)
         return len(entries)
 
     def _let_go(self, name: str, row: bytes, entry: Entry) -> None:
@@ -529,6 +604,10 @@ class Journals(dict[str, JournalRows]):
             rows = self[ask.caller.actor]
             rows.journals.replace(row, journal)
             rows.entries.add(row + ask.id, Entry(ask.id, ask.digest, b"", ask.callee, ask.method and f"{ask.method}()", journal.count))
+
+
+def _is_failure(entry: Entry) -> bool:
+    return entry.is_final or (entry.size > 0 and mark_of(entry) is not None)
 
 
 def _recorded(journal: Journal, entry: Entry) -> Recorded:

@@ -13,7 +13,7 @@ import msgspec
 from coterie.proto.dead_letter import LETTER_ID
 from coterie.proto.formats import FORMAT_12
 from coterie.state.commands import Progress
-from coterie.state.durable import ask_queues, awaited_keys, paths, stuck_callees
+from coterie.state.durable import ask_queues, awaited_keys, paths, resting_callees, stuck_callees
 from coterie.state.durable.asks import Party
 from coterie.state.durable.commands import OVERHEAD, UNTIL_RETRY, Message, mark_of, size_of, unknown_actor, wrong_address
 from coterie.state.durable.grants import Grant
@@ -29,7 +29,8 @@ from coterie.state.durable.table import ActorTable
 from coterie.state.durable.timers import Timer, Timers, timer_key
 from coterie.state.tables import END, text_key
 
-QUERIES: Final = ("key", "key_details", "key_page", "unnumbered", ask_queues.QUERY, awaited_keys.QUERY, stuck_callees.QUERY)
+_OF_CALLS: Final = (ask_queues.QUERY, awaited_keys.QUERY, resting_callees.QUERY, stuck_callees.QUERY)
+QUERIES: Final = ("key", "key_details", "key_page", "unnumbered", *_OF_CALLS)
 MAX_PAGE: Final = 1000  # One read scans at most this many keys.
 MAX_TIMERS: Final = 1000  # One report lists at most this many timers.
 MAX_OUTCOMES: Final = 1000  # One report lists at most this many asks and steps.
@@ -150,12 +151,14 @@ decode_keys_with_rows: Final = msgspec.msgpack.Decoder(KeysWithRows).decode
 
 def answer(
     table: ActorTable, op: str, data: bytes, wall: float = 0.0
-) -> KeyReport | KeyDetails | KeyPage | KeysWithRows | Unnumbered | ask_queues.Queues | awaited_keys.Demand | list[str] | None:
+) -> KeyReport | KeyDetails | KeyPage | KeysWithRows | Unnumbered | ask_queues.Queues | awaited_keys.Demand | list[str] | int | None:
     """Raises msgspec.DecodeError."""
     if op == ask_queues.QUERY:
         return ask_queues.answer(table, data)
     if op == awaited_keys.QUERY:
         return awaited_keys.answer(table, data)
+    if op == resting_callees.QUERY:
+        return resting_callees.answer(table, data)
     if op == stuck_callees.QUERY:
         return stuck_callees.answer(table, data)
     if op == "unnumbered":

@@ -30,7 +30,8 @@ ASKED: Final = 1 << 62
 class Head(msgspec.Struct, array_like=True):
     """A key that has a state, timers or mail.
 
-    While it has mail, it is in exactly one place: in a line, granted, or paused until `retry_at`.
+    While it has mail, it is in exactly one place: in a line, granted, or paused. A pause ends at `retry_at`, and with
+    `is_away` also at the next outcome.
     """
 
     key: str
@@ -57,6 +58,8 @@ class Head(msgspec.Struct, array_like=True):
     failed_on: tuple[int, ...] = ()
     # From format 13 on, this has the key's collections of rows by name. A key with rows always has a state too.
     shelves: dict[str, Shelf] = {}
+    # From format 14 on, this is true while the first message's call has left its process to wait. `retry_at` may then be 0.
+    is_away: bool = False
 
     @property
     def waiting(self) -> int:
@@ -67,9 +70,9 @@ def head_row(head: Head | Sequence[object]) -> Sequence[object]:
     """Return the values to store. Fields after format 10 appear only if needed."""
     if not isinstance(head, Head):  # A row that comes from a snapshot is already a sequence of values.
         return head
-    if head.shelves:
+    if head.is_away:
         return msgspec.structs.astuple(head)
-    return msgspec.structs.astuple(head)[: -1 if head.failed_on else -2 if head.asks else -3]
+    return msgspec.structs.astuple(head)[: -1 if head.shelves else -2 if head.failed_on else -3 if head.asks else -4]
 
 
 class InLine(NamedTuple):

@@ -208,6 +208,7 @@ class Keys:
         """End the pause before a retry."""
         head = self.rows.head(key)
         head.retry_at = 0
+        head.is_away = False
         self._release(head)
 
     def _release(self, head: Head) -> None:
@@ -312,9 +313,12 @@ class Keys:
             head.version = head.version and grant.token
         for change in commit.timers:
             head.timers += self._post.change_timer(self.record, head.key, change, head.timers < command.most_timers, command.letters)
+        waiting = commit.notes.waiting if commit.notes is not None and self._clock.format >= FORMAT_14 else None
+        if waiting is not None and commit.ending != "retry":  # The call has got as far as a wait, so its earlier troubles are over.
+            self._forget_troubles(head)
         # An empty mailbox ends the grant too, because the key's head may then be removed, and a grant must not outlast it.
         if commit.ending or not head.waiting:
-            self._end(worker, head, commit)
+            self._end(worker, head, commit, is_away=waiting is not None)
         else:
             if commit.error and self._retries_wait(head, commit):
                 rows.set_error(head, commit.error)
@@ -326,6 +330,8 @@ class Keys:
             if handled or commit.number == 1:
                 self._post.forget_asks(caller, handled[-1].message.seq if handled else 0, {})
             self._post.change_asks(caller, commit, command.letters)
+        if waiting is not None and self._post.journals.has_outcome(caller, waiting):  # It has arrived while the call was leaving.
+            self.wake(commit.key)
         # A message of this key was cancelled during the grant, so the cancel must not wait for the pause before a retry. Only this one
         # pause is skipped, since the next grant has no `cancelled_at`.
         if grant.cancelled_at:
@@ -355,7 +361,7 @@ class Keys:
         head.failed_on = ()
         self.rows.set_error(head, "")
 
-    def _end(self, worker: Worker, head: Head, commit: KeyCommit) -> None:
+    def _end(self, worker: Worker, head: Head, commit: KeyCommit, is_away: bool) -> None:
         rows = self.rows
         self.grants.end(head.key)
         if commit.ending == "delete":
@@ -366,6 +372,12 @@ class Keys:
         # We park the key only if all workers have declined it. A worker may have joined since the grant, and a parked key would not be
         # offered to that worker.
         parks = commit.ending == "park" and head.waiting and all(each.line in head.declined for each in self.grants.fit_for(head))
+        head.is_away = is_away and commit.ending in ("wait", "retry") and bool(head.waiting)
+        if head.is_away and commit.ending == "wait":
+            if commit.pause:
+                self._pause(head, commit.pause)
+            rows.save(head)
+            return
         if not (parks or (commit.ending == "retry" and head.waiting)):
             self._release(head)
             return
@@ -449,11 +461,16 @@ class Keys:
 
     def retry(self, head: Head) -> bool:
         """Give a paused or parked key its next attempt. Returns whether it was either."""
-        if not head.retry_at and head.line != self.rows.counters.parked:
+        if not (head.retry_at or head.is_away) and head.line != self.rows.counters.parked:
             return False
         self._unfile(head)
         self._release(head)
         return True
+
+    def wake(self, key: str) -> bool:
+        """Let a call that has left its process run again. Returns whether it had left."""
+        head = self.rows.find(key)
+        return head is not None and head.is_away and self.retry(head)
 
     def restart(self, head: Head) -> None:
         """Give a key its next attempt at once. Its current call can store nothing."""
@@ -468,6 +485,7 @@ class Keys:
     def _unfile(self, head: Head) -> None:
         """Take a key out of its line, or end its pause."""
         self.rows.leave(head)
+        head.is_away = False
         if head.retry_at:
             self.timers.unfile(Due(head.retry_at, head.key, ""))
             head.retry_at = 0

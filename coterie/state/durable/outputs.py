@@ -21,6 +21,7 @@ from coterie.state.durable.commands import (
     REFUSED,
     ActorRecord,
     Checkpoint,
+    Identity,
     KeyCommit,
     Mail,
     Output,
@@ -30,10 +31,12 @@ from coterie.state.durable.commands import (
 )
 from coterie.state.durable.grants import Clock
 from coterie.state.durable.history import Histories
+from coterie.state.durable.journal_entries import journal_key
 from coterie.state.durable.journals import Journals
 from coterie.state.durable.letters import OpenLetters, failed_mail, with_timers
 from coterie.state.durable.receipts import Receipts, Settled, owner_of
 from coterie.state.durable.schedule import Schedule
+from coterie.state.durable.signals import Signals
 from coterie.state.table_kinds import REBUILT, Kind, Scope
 from coterie.state.tables import Table, number_key, pack
 
@@ -86,6 +89,7 @@ class Actors(Protocol):
     open_letters: OpenLetters
     receipts: Receipts
     schedule: Schedule
+    signals: Signals
     outbox: Table[Outgoing]
     sent: int
     unkept: dict[str, Unkept]
@@ -125,6 +129,8 @@ class Outputs:
             outputs = histories.with_senders(party, outputs, effects.runs)
             for output in with_timers(outputs, self.failed_in(actor, effects, letters), handled):
                 self.emit(actor, output, letters)
+        for waiting in handled if self._table.signals[actor.name] else ():
+            self._table.signals.forget(actor.name, journal_key(party.key, *Identity.of(waiting.message)[:2]))
         owner = owner_of(*party) if party.key and effects.replies and self._clock.format >= FORMAT_11 else None
         for waiting in handled:
             self._answer(actor, waiting, effects.replies.get(waiting.message.seq), letters, owner)

@@ -2,7 +2,7 @@
 
 The path is one sequence of events: a wait began, or the method got its outcome. The process orders the events, and these rules only record
 them. Each commit that begins work adds one entry of the kind PATH, whose `digest` has the events. Further entries of that kind count the
-failures of a wait, or describe the latest departure from the path.
+failures of a wait, describe the latest departure from the path, or keep the timeouts of a call that has left its process.
 """
 
 from __future__ import annotations
@@ -12,18 +12,20 @@ from typing import Final
 
 import msgspec
 
-from coterie.state.durable.commands import Departure, EventKind, MarkKind, PathEvent, PathNote, StoredPath, Tries, mark_of
+from coterie.state.durable.commands import NODE_WAITS, Departure, EventKind, MarkKind, PathEvent, PathNote, StoredPath, Tries, mark_of
 from coterie.state.durable.journal_entries import Entry
 from coterie.state.tables import Table, pack, text_key
 
 # The first events of a message have this id. So the entry with this id says that the message has begun under the strict rules.
 FIRST_ID: Final = text_key("path")
 DEPARTURE_ID: Final = text_key("departure")
-BEGINNINGS: Final = (EventKind.STEP, EventKind.ASK, EventKind.PATCH)
-# These are the labels of the three sorts of entries.
+BEGINNINGS: Final = (EventKind.STEP, EventKind.ASK, EventKind.PATCH, *NODE_WAITS)
+# These are the labels of the four sorts of entries.
 _EVENTS: Final = "events"
 _TRIES: Final = "tries"
 _DEPARTURE: Final = "departure"
+_LEFT: Final = "left"
+_decode_left: Final = msgspec.msgpack.Decoder(dict[bytes, float | None]).decode
 _decode_events: Final = msgspec.msgpack.Decoder(list[PathEvent]).decode
 _decode_tries: Final = msgspec.msgpack.Decoder(Tries).decode
 _decode_departure: Final = msgspec.msgpack.Decoder(Departure).decode
@@ -36,9 +38,16 @@ def failure_id(wait: bytes) -> bytes:
 
 def describe_event(event: PathEvent) -> str:
     """Name the wait that an event begins. The text has no key and no argument."""
+    match event.kind:
+        case EventKind.SIGNAL:
+            return f"the signal {event.label!r:.200} to the actor {event.callee!r:.200}"
+        case EventKind.CANCEL:
+            return f"the cancel of a message of the actor {event.callee!r:.200}"
+        case EventKind.SLEEP | EventKind.WAIT_FOR | EventKind.PATCH:
+            return f"the {event.kind.value} {event.label!r:.200}"
     if event.callee:
         return f"the ask of {event.label or 'a value':.200} to the actor {event.callee!r:.200}"
-    return f"the {'patch' if event.kind is EventKind.PATCH else 'step'} {event.label!r:.200}"
+    return f"the step {event.label!r:.200}"
 
 
 def store_note(entries: Table[Entry], row: bytes, note: PathNote, count: int, now: float) -> None:
@@ -54,6 +63,8 @@ def store_note(entries: Table[Entry], row: bytes, note: PathNote, count: int, no
         put(text_key(note.tries.wait.hex(), _TRIES), _TRIES, note.tries)
     if note.departure is not None:
         put(DEPARTURE_ID, _DEPARTURE, note.departure)
+    if note.left is not None:
+        put(text_key(_LEFT), _LEFT, note.left)
 
 
 def read_departure(entries: Table[Entry], row: bytes) -> Departure:
@@ -74,6 +85,9 @@ def read_path(entries: Iterable[Entry], now: float, is_cancelled: bool, is_too_l
     for entry in sorted((each for each in entries if mark_of(each) is MarkKind.PATH), key=lambda each: each.begun):
         if entry.label == _DEPARTURE:
             path.departure = _decode_departure(entry.digest)
+        elif entry.label == _LEFT:
+            passed = max(0.0, now - entry.since)
+            path.left = {wait: None if seconds is None else seconds - passed for wait, seconds in _decode_left(entry.digest).items()}
         elif entry.label == _TRIES:
             tries = _decode_tries(entry.digest)
             path.tries[tries.wait] = tries

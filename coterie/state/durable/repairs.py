@@ -23,6 +23,7 @@ from coterie.state.durable.commands import (
     Name,
     Number,
     RowChanges,
+    SignalData,
     State,
     Text,
     Ticket,
@@ -127,6 +128,38 @@ class CancelMessage(NamedTuple):
     ticket: Ticket = b""
     message: Text = ""  # The `id_of_message` of the message to cancel. It is given in place of a ticket.
     after: Number = 0  # The search continues after this position in the mailbox.
+    most: Rows = 1024
+
+
+class SignalOutcome(StrEnum):
+    """The answer of `signal`. Each member equals its name in lower case.
+
+    Attributes:
+        STORED: A quorum has the value, which stays until the message ends. The method may never use it.
+        TOO_LATE: The message has ended or was removed, or has already gone on with another value of this name.
+        UNKNOWN: No such message has arrived, or the cluster has forgotten its id. Nothing is stored.
+    """
+
+    STORED = "stored"
+    TOO_LATE = "too_late"
+    UNKNOWN = "unknown"
+
+
+@declare("signal_message", since=FORMAT_14, role=Role.OPERATE, effect=Effect.ADDS)
+class SignalMessage(NamedTuple):
+    """Look for a message, and store a value for its `wait_for`. See `CancelMessage`.
+
+    The text of the last step is a `SignalOutcome`.
+    """
+
+    actor: Name
+    key: AnyKey
+    name: Name
+    data: SignalData
+    cls: Text = ""  # The name of the value's class, or "" for plain data.
+    ticket: Ticket = b""
+    message: Text = ""
+    after: Number = 0
     most: Rows = 1024
 
 

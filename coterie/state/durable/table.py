@@ -58,11 +58,13 @@ from coterie.state.durable.journals import Journals
 from coterie.state.durable.keys import DELETE_STEP, Keys
 from coterie.state.durable.letters import OpenLetters
 from coterie.state.durable.mailbox import PAGE_MESSAGES, Mailbox
+from coterie.state.durable.node_waits import NodeWaits
 from coterie.state.durable.outputs import OUTBOX, Outgoing, OutputChange, Outputs, Unkept, are_valid
-from coterie.state.durable.receipts import Receipts
+from coterie.state.durable.receipts import Receipts, Settled
 from coterie.state.durable.repairs import RingTimers
 from coterie.state.durable.row_budget import restricts
 from coterie.state.durable.schedule import Schedule
+from coterie.state.durable.signals import Signals
 from coterie.state.durable.timers import TimerCounts, Timers, timer_key
 from coterie.state.durable.tombstones import RAN_REMOVED, has_run_removed, removed_at
 from coterie.state.locks import LockRequest, LockTable
@@ -113,9 +115,12 @@ class ActorTable(dict[str, ActorRecord]):
         self.asks = Asks(tables, self, changed)
         self.outbox = tables.open(OUTBOX)
         self.sent = 0  # The number of the last outbox row that was sent. The outbox holds all later rows, without gaps.
-        self.clock = Clock()  # The code that applies a command sets this clock first.
+        self.clock: Clock = Clock()  # The code that applies a command sets this clock first.
         self.receipts = Receipts(tables, self.clock)
-        self.journals = Journals(tables, self, self.asks, self.clock, self._error_of)
+        self.journals: Journals = Journals(tables, self, self.asks, self.clock, self._error_of)
+        self.journals.on_outcome = self._wake
+        self.signals = Signals(tables)
+        self.waits = NodeWaits(tables, self)
         self.histories = Histories(tables, self.journals, self.asks, self.clock)
         self.open_letters = OpenLetters(tables, self, self.clock)
         self.keyed: dict[str, Keys] = {}  # This has the classes with keys, by name. Such a class leaves its own mailbox and state empty.
@@ -304,6 +309,8 @@ class ActorTable(dict[str, ActorRecord]):
         self.mailboxes[actor.name] = Mailbox(actor, timers, self._tables, self.clock)
         self.asks.add_actor(actor.name)
         self.journals.add_actor(actor.name)
+        self.signals.add_actor(actor.name)
+        self.waits.add_actor(actor.name)
         self.histories.add_actor(actor)
         self.open_letters.add_actor(actor.name)
 
@@ -481,7 +488,9 @@ class ActorTable(dict[str, ActorRecord]):
         holder = self.holder(actor.name)
         actor.node = holder.node if holder is not None else ""
         moved = command.handled > actor.handled or bool(command.positions)
-        actor.fruitless = 0 if moved else actor.fruitless + (command.token != actor.token)
+        # A call that has got as far as a wait has survived its process, and may see many deploys before it ends.
+        waits = command.notes is not None and command.notes.waiting is not None and self.format >= FORMAT_14
+        actor.fruitless = 0 if moved or waits else actor.fruitless + (command.token != actor.token)
         actor.attempt = command.attempt
         if command.notes is not None and command.notes.rests:
             actor.rests = command.notes.rests
@@ -598,6 +607,9 @@ class ActorTable(dict[str, ActorRecord]):
 
     def fire_timers(self, command: FireTimers, index: int) -> Result:
         for name, due in self.schedule.take_due(command.most):
+            if due.wait:
+                self.waits.fire(name, due)
+                continue
             if not due.name:
                 self.keyed[name].resume(due.key)
                 self.stirred[name] = None
@@ -626,7 +638,8 @@ class ActorTable(dict[str, ActorRecord]):
 
     def review(self, command: ReviewActors, index: int) -> Result:
         for name, due in self.schedule.take_unreviewed(command.most):
-            (self.timers if due.name else self.keyed)[name].bring_forward(due)
+            if not due.wait:  # A wait keeps its time, like a timer that fires once.
+                (self.timers if due.name else self.keyed)[name].bring_forward(due)
         self.schedule.expect(self.clock.milliseconds)
         self.journals.sweep(command.most)
         left = command.most
@@ -673,6 +686,7 @@ class ActorTable(dict[str, ActorRecord]):
             self.asks.withdraw(caller, ask_id)
         notes = effects.notes or Notes()
         self.journals.begin_steps(caller, notes.steps)
+        self.waits.take_paths(caller, notes.paths)
         for ask in effects.asks:
             recorded = (
                 self.journals.begin_ask(caller, ask, notes.meanings.get(ask.id, b"")) if ask.seq and self.format >= FORMAT_11 else ask
@@ -681,6 +695,14 @@ class ActorTable(dict[str, ActorRecord]):
                 if self.histories.is_recorded(output):
                     output = self.histories.signed(caller, output, call_id(ask.topic, ask.seq), ask.id.hex())
                 self.outputs.emit(self[caller.actor], output, letters)
+        for wait in notes.waits:  # These follow the asks, so that a signal finds the message of an ask in the same commit.
+            self.waits.begin(caller, wait)
+
+    def _wake(self, party: Party, entry_id: bytes) -> None:
+        """Bring a new outcome to its call, whether that has stayed or has left."""
+        self._changed(Settled(entry_id))
+        if self.format >= FORMAT_14 and (keys := self.keyed.get(party.actor)) is not None and keys.wake(party.key):
+            self.stirred[party.actor] = None
 
     def hurry(self, party: Party) -> None:
         """Let a key pass those in its line that no actor waits for."""
@@ -776,7 +798,7 @@ class ActorTable(dict[str, ActorRecord]):
                 self.asks.forget(caller, lambda origin: True)
         del self.asks.answers[name], self.asks.kept[name], self.asks.waiters[name], self.journals[name], self.open_letters[name]
         self.keyed.pop(name, None)
-        del self.calls[name], self.histories[name]
+        del self.calls[name], self.histories[name], self.signals[name], self.waits[name]
         self.uncounted.discard(name)
         self.unreviewed.discard(name)
         self.schedule.unreviewed.pop(name, None)

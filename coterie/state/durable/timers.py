@@ -87,24 +87,25 @@ def _first_seed(timer: Timer) -> bytes:
 
 
 class Due(NamedTuple):
-    """A timer that is filed under a time. Without a name, it is the retry of a key."""
+    """A timer that is filed under a time. Without a name, it is a retry or a wait."""
 
     time: int
     key: str
     name: str
     pause: int = 0  # The length of the pause before a key's retry, in milliseconds. It is 0 before format 11.
+    wait: bytes = b""  # From format 14 on, the `OpenWait.row` of a wait that is due at this time.
 
 
 def due_row(due: Sequence[object]) -> Sequence[object]:
     """Return the values to store. Without a pause, they are those of format 10."""
-    return due if any(due[3:]) else due[:3]
+    return due if any(due[4:]) else due[: 4 if any(due[3:]) else 3]
 
 
 # This table holds each timer under its key and its name.
 TIMERS: Final = Kind[Timer](
     b"N", lambda timer: pack(timer_row(timer)), msgspec.msgpack.Decoder(Timer).decode, scope=Scope.ACTOR, salvage=REBUILT
 )
-# This table lists the timers and the retries of keys by their time, then by key and name.
+# This table lists the timers, the retries of keys and the open waits by their time, then by key and name.
 DUE: Final = Kind[Due](b"D", lambda due: pack(due_row(due)), msgspec.msgpack.Decoder(Due).decode, scope=Scope.ACTOR, salvage=REBUILT)
 # For each timer whose message has become a dead letter, this table has the timer's generation at its first letter. The row stays until the
 # timer is replaced, cancelled or deleted.
@@ -126,7 +127,7 @@ def timer_key(key: str, name: str) -> bytes:
 
 
 def due_key(due: Due) -> bytes:
-    return time_key(due.time) + text_key(due.key, due.name)
+    return time_key(due.time) + (due.wait or text_key(due.key, due.name))
 
 
 class TimerCounts(msgspec.Struct, array_like=True):

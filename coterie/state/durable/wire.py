@@ -70,7 +70,7 @@ def format_for_actor(command: tuple[object, ...]) -> int:
 def _has_paths(command: tuple[object, ...]) -> bool:
     """Return whether a node of 0.10.0 would skip a part of a command's notes."""
     commits = command.commits if isinstance(command, KeyCommits) else [command] if isinstance(command, Checkpoint) else []
-    return any(each.notes is not None and each.notes.paths for each in commits)
+    return any(each.notes is not None and (each.notes.paths or each.notes.waits or each.notes.waiting) for each in commits)
 
 
 def _has_new_fields(command: Checkpoint) -> bool:

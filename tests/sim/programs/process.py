@@ -132,5 +132,7 @@ class Process:
         if turn.may_resume:
             turn.resume()
 
+    is_crowded = False
+
     def has_room_for(self, message: Message) -> bool:
         return False

@@ -6,6 +6,7 @@ The cursor never guesses, and no time limit moves it. It says which event must h
 from __future__ import annotations
 
 import heapq
+import math
 from collections.abc import Iterable, Sequence
 from itertools import islice
 from typing import Final
@@ -31,6 +32,7 @@ class Cursor:
     Attributes:
         entries: The asks, steps and marks of the journal, by their ids.
         began: When each wait without an end has first begun, on the clock of `now`.
+        left: The waits during which an earlier attempt has left its process, each with the end of its timeout on that clock.
         has_branches: Whether an earlier attempt had two waits at once.
         is_paced: Whether this attempt lets the stored waits last as long as they did. A quick replay shifts the method's timers against its
             sleeps, so even unchanged code can leave its path. After a departure, paced and quick attempts therefore take turns.
@@ -42,6 +44,7 @@ class Cursor:
         self.path = page.path or StoredPath([], {}, {}, Departure(0), False, False)
         self.entries = {each.id: each for each in page.entries or ()}
         self.began = {wait: now - age for wait, age in self.path.ages.items()}
+        self.left = {wait: math.inf if seconds is None else now + seconds for wait, seconds in self.path.left.items()}
         self.has_branches = False
         self.is_paced = self.path.departure.number % 2 == 1
         self._paced_from = 0  # The attempt that stored the latest event has got the outcomes before this place at once.
@@ -80,7 +83,7 @@ class Cursor:
             self._ends.pop(event.wait, None)
         if event.kind is EventKind.PATCH:  # A patch ends where it begins.
             self._ends[event.wait] = place
-        if event.kind in (EventKind.STEP, EventKind.ASK):
+        if event.kind in BEGINNINGS and event.kind is not EventKind.PATCH:
             self._open.add(event.wait)
         else:
             self._open.discard(event.wait)
@@ -102,6 +105,10 @@ class Cursor:
 
     def has_end(self, wait: bytes) -> bool:
         return wait in self._ends
+
+    def has_used(self, wait: bytes) -> bool:
+        """Return whether an earlier attempt has gone on with the value of a `wait_for`."""
+        return wait in self._ends and bool(self.path.events[self._ends[wait]].label)
 
     def failure_of(self, wait: bytes) -> MarkKind | None:
         """Return the kind of the stored failure of a wait, if it has one."""
@@ -198,7 +205,8 @@ class Cursor:
         if event.kind is not EventKind.ENDED:
             return describe_event(event)
         was_stopped = self.failure_of(event.wait) is MarkKind.INTERRUPTED
-        return f"{'stopped' if was_stopped else 'got the outcome of'} {describe_event(event)}"
+        beginning = self.path.events[self._beginnings[event.wait]]
+        return f"{'stopped' if was_stopped else 'got the outcome of'} {describe_event(beginning)}"
 
 
 def _shown(events: Iterable[PathEvent]) -> list[PathEvent]:

@@ -1,6 +1,7 @@
 """Gives each wait of a strict message an id that is the same in each attempt.
 
-Pure code. A step is known by its name, and an ask by its callee, its method and its arguments. A count tells equal ones apart.
+Pure code. A step, a sleep and a `wait_for` are known by their names, and an ask by its callee, its method and its arguments. A signal and a
+cancel are known by the message that they name. A count tells equal ones apart.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from collections import Counter
 from collections.abc import Mapping
 
 from coterie.actors.errors import InvalidRequest
-from coterie.durable.turns.asks import Asked, Beginning, StepStart
+from coterie.durable.turns.asks import Asked, Beginning, NodeWaitStart, StepStart
 from coterie.state.durable.commands import Recorded, key_in
 from coterie.state.tables import text_key
 
@@ -29,18 +30,34 @@ class WaitNames:
         self._meanings = {(each.kind, each.digest): each.meaning for each in entries.values() if each.callee}
         self._counts: Counter[bytes] = Counter()
         self._steps: set[str] = set()  # The names of the steps that are open, or have a result.
+        self._timed: set[tuple[str, str]] = set()  # The kinds and names of the open sleeps and waits for signals.
 
     def identify(self, wait: Beginning) -> bytes:
         """Give a wait the id of its entry, and return its own id. Raises InvalidRequest."""
+        if isinstance(wait, NodeWaitStart):
+            return self._of_node_wait(wait)
         return self._of_ask(wait) if isinstance(wait, Asked) else self._of_step(wait)
 
     def of_patch(self, name: str) -> bytes:
         return text_key(*self._call, "patch", name)
 
     def free(self, wait: Beginning) -> None:
-        """Let the method use the name of a step again, since that step has failed."""
-        if isinstance(wait, StepStart):
+        """Let the method use the name of a failed step or an ended node wait again."""
+        if isinstance(wait, NodeWaitStart):
+            self._timed.discard((wait.wanted.kind, wait.name))
+        elif isinstance(wait, StepStart):
             self._steps.discard(wait.name)
+
+    def _of_node_wait(self, wait: NodeWaitStart) -> bytes:
+        kind = wait.wanted.kind
+        target = wait.wanted.target
+        if target is None and (kind, wait.name) in self._timed:
+            raise InvalidRequest(f"this call already has an open {kind.value} {wait.name!r}; give each branch its own name")
+        if target is None:
+            self._timed.add((kind, wait.name))
+        first_id = text_key(*self._call, kind.value, wait.name, "" if target is None else target.ticket.hex())
+        wait.step = wait.step._replace(id=self._numbered(first_id))
+        return wait.step.id
 
     def _of_step(self, wait: StepStart) -> bytes:
         if wait.name in self._steps:

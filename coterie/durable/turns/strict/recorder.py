@@ -63,9 +63,18 @@ class Recorder:
     def note_end(self, wait: bytes, mark: Mark | None = None, refusal: bytes = b"", lasted: float = 0.0) -> None:
         self.note(PathEvent(EventKind.ENDED, wait, lasted=lasted), mark, refusal)
 
+    def note_used(self, wait: bytes, name: str) -> None:
+        """Add to the end of a `wait_for` that the method has got a value that fits."""
+        if (event := next((each for each in reversed(self._events) if each.wait == wait), None)) is not None:
+            event.label = name if event.kind is EventKind.ENDED else event.label
+
+    @property
+    def has_events(self) -> bool:
+        return bool(self._events)
+
     def has_unbound(self, kinds: Container[MarkKind]) -> bool:
         """Return whether a failure of these kinds waits for further work."""
-        return any(each.kind in kinds for each in self._marks)
+        return any(each.kind in kinds and each.outcome is not None for each in self._marks)
 
     def bind(self) -> None:
         """Store the events so far, since the work that begins now may rely on them."""
@@ -83,7 +92,7 @@ class Recorder:
 
     def store_mark(self, mark: Mark) -> None:
         self._batch().add_mark(mark)
-        self.has_failure = True
+        self.has_failure |= mark.outcome is not None
 
     def store_result(self, step: Step, result: Output, then: Callable[[], object]) -> None:
         """Store a result. `then` runs once no later event can commit before it."""

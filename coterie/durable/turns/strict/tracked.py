@@ -8,7 +8,7 @@ import math
 from collections.abc import Callable, Iterator
 from enum import Enum, auto
 
-from coterie.durable.turns.asks import Asked, Beginning, Wait
+from coterie.durable.turns.asks import Asked, Beginning, NodeWaitStart, Wait
 from coterie.state.durable.commands import EventKind, MarkKind, Output, PathEvent
 
 
@@ -21,6 +21,7 @@ class StrictPhase(Enum):
     STARTING = auto()  # The beginning of a step is on its way to the cluster. The function has not run.
     RUNNING = auto()  # The function of a step runs, or its result waits for room in a batch.
     ASKING = auto()  # An ask is on its way to its callee, or the callee handles it.
+    WAITING = auto()  # A node wait is on its way to the cluster, or is open there.
     PAUSED = auto()  # A try has failed unexpectedly, and the next one follows after a pause.
     READY = auto()  # The wait has its outcome, but the method must first get other ones.
     PACED = auto()  # The stored outcome is next, but the wait has not yet lasted as long as it did. See `Cursor.is_paced`.
@@ -37,7 +38,8 @@ class Tracked:
         self.phase = StrictPhase.HELD
         # The method's task awaits this object. It is `start`, or a `StepResult` once the function of a step has ended.
         self.awaited: Wait = start
-        # This copy of `start` stands for the wait in a batch, or in a read. It is set in the phases READING, STARTING and ASKING.
+        # This copy of `start` stands for the wait in a batch, or in a read. It is set in the phases READING, STARTING, ASKING
+        # and WAITING.
         self.request: Beginning | None = None
         self.outcome: Output | BaseException | None = None  # It is set from the phase READY on.
         # The mark that the outcome needs if further work follows it. The cluster lacks this failure so far.
@@ -58,12 +60,33 @@ class Tracked:
         # The caller's timer for an ask has expired before the ask was under way. Its time then begins again, and ends at `timeout_at`.
         self.owes_timeout: BaseException | None = None
         self.timeout_at = math.inf
+        self.due_at = math.inf  # Roughly when the node ends a node wait.
+        self.has_left = False  # Whether an earlier attempt has left its process during this wait.
+
+    @property
+    def expires_at(self) -> float:
+        """When the `timeout` of an ask ends."""
+        if self.owes_timeout is not None:
+            return self.timeout_at
+        start = self.start
+        return self.began_at + start.timeout if isinstance(start, Asked) and start.timeout is not None else math.inf
+
+    @property
+    def review_at(self) -> float:
+        """When a process must act on an open wait, even without an outcome."""
+        return min(self.expires_at, self.give_up_at, self.retry_at if self.phase is StrictPhase.PAUSED else math.inf)
+
+    @property
+    def next_time(self) -> float:
+        return min(self.review_at, self.due_at)
 
     @property
     def beginning(self) -> PathEvent:
         start = self.start
         if isinstance(start, Asked):
             return PathEvent(EventKind.ASK, self.id, label=start.name, callee=start.ask.actor)
+        if isinstance(start, NodeWaitStart):
+            return start.event
         return PathEvent(EventKind.STEP, self.id, label=start.name)
 
 

@@ -7,11 +7,12 @@
 
 from __future__ import annotations
 
+import heapq
 import math
 from collections import Counter
 from collections.abc import Callable, Collection
 from functools import partial
-from typing import Final, Protocol, cast
+from typing import Final, Protocol
 
 from coterie.actors.errors import DeadlineExceeded, InvalidRequest, PayloadTooLarge, describe
 from coterie.durable.encoding.failures import is_deliberate, is_unstorable, overtime, unstorable
@@ -20,12 +21,16 @@ from coterie.durable.turns.asks import (
     Asked,
     AttemptEnded,
     Beginning,
+    Branches,
     Cancelled,
     Guard,
+    Inspected,
     Interruptible,
     MethodEnded,
+    NodeWaitStart,
     Overtime,
     Settled,
+    SignalUsed,
     StepFailed,
     StepResult,
     StepStart,
@@ -41,8 +46,9 @@ from coterie.durable.turns.commits import Batch
 from coterie.durable.turns.deadlines import PAUSE_SHARE
 from coterie.durable.turns.pauses import pause_after
 from coterie.durable.turns.replay import describe_wait, listed
-from coterie.durable.turns.stored_failures import causes_of, error_of_mark, is_seen_by_caller
+from coterie.durable.turns.stored_failures import causes_of, error_of_mark, is_seen_by_caller, too_many_waits
 from coterie.durable.turns.strict.cursor import Cursor
+from coterie.durable.turns.strict.idling import STAY, IdleTurn, Idling
 from coterie.durable.turns.strict.names import WaitNames
 from coterie.durable.turns.strict.recorder import Recorder
 from coterie.durable.turns.strict.tracked import Alarms, StrictPhase, Tracked
@@ -51,8 +57,10 @@ from coterie.durable.turns.waits import MAX_RESULT_BYTES, MAX_WAITING_BYTES
 from coterie.state.durable.commands import (
     KEPT_TEXT,
     MAX_ASKS,
+    UNDO_WAITS,
     Departure,
     EventKind,
+    Got,
     Identity,
     Mark,
     MarkedAsk,
@@ -67,14 +75,13 @@ from coterie.state.durable.commands import (
 )
 from coterie.state.durable.paths import failure_id
 
-# A coroutine whose waits all keep failing stays in its process for so many seconds, since leaving restarts its timers and its other tasks.
-STAY: Final = 30.0
-_UNDER_WAY: Final = (StrictPhase.STARTING, StrictPhase.ASKING, StrictPhase.PAUSED)
+_IDLE: Final = (StrictPhase.ASKING, StrictPhase.WAITING, StrictPhase.PAUSED)
+_UNDER_WAY: Final = (StrictPhase.STARTING, *_IDLE)
 _TIMEOUTS: Final = (MarkKind.TIMED_OUT, MarkKind.INTERRUPTED)
 _METHOD_HAS_ENDED: Final = "the method that made this ask or step has ended"
 
 
-class StrictWaiter(Protocol):
+class StrictWaiter(IdleTurn, Protocol):
     """The part of a `Turn` that a strict attempt uses."""
 
     key: str
@@ -85,7 +92,9 @@ class StrictWaiter(Protocol):
     def note_retry(self, error: str) -> None: ...
     def note_begun(self) -> None: ...
     def read_outcome(self, wait: Beginning) -> None: ...
-    def follow_waits(self) -> None: ...
+    def note_dropped(self, text: str) -> None: ...
+    def note_waiting(self, waiting: Got) -> None: ...
+    def leave(self, waiting: Got, seconds: float) -> None: ...
 
 
 class StrictWaits:
@@ -101,6 +110,7 @@ class StrictWaits:
             `AttemptEnded` once the running steps have ended.
         unstorable: The error of a step that has run, but whose result can't be stored.
         pause: The seconds until the next attempt, if this one has ended only to spend the pause of a wait outside its process.
+        waiting: The waits whose outcomes must end that pause, if there are any.
         has_withheld_step: Whether the turn is closing, and has kept a wait from beginning. The turn then abandons the call.
         since: When the call last began to wait.
         released_at: When it last got an outcome.
@@ -124,7 +134,9 @@ class StrictWaits:
 
         self._tracked: dict[Wait, Tracked] = {}  # All waits of the attempt, by their `start`.
         self._open: dict[bytes, Tracked] = {}  # The waits before the phase RELEASED, by their ids, oldest first.
-        self._in: dict[StrictPhase, dict[Tracked, None]] = {StrictPhase.HELD: {}, StrictPhase.READY: {}, StrictPhase.PAUSED: {}}
+        self._in: dict[StrictPhase, dict[Tracked, None]] = {phase: {} for phase in (StrictPhase.HELD, StrictPhase.READY, *_IDLE)}
+        # This heap has the waits whose outcomes have arrived between two attempts, in the order of their arrival.
+        self._arrived: list[tuple[int, int, Tracked]] = []
         self._requests: dict[Wait, Tracked] = {}  # The waits that have a `request`, by that request.
         self._open_asks: Counter[bytes] = Counter()  # The open asks by the id of their entry, which asks with a `message_id` share.
         # The steps from the phase STARTING on whose function has not ended. A thread outlasts a wait that the method has stopped.
@@ -143,9 +155,16 @@ class StrictWaits:
         self._settled_at = -1  # The `_activity` at which the loop has last settled.
         self._settling: int | None = None  # The `_activity` at the request for `Settled` that is under way.
         self._progress_at = self._now()  # When the method has last got further in the stored path.
-        self._failing_since = math.inf  # When a wait has first failed, since a failing wait has last ended.
+        self.failing_since = math.inf  # When a wait has first failed, since a failing wait has last ended.
+        self.branches: Branches | None = None
+        self._idling = Idling(self, turn, self._now)
+        self._is_noted = False  # Whether the cluster knows that the call only waits, with nothing to add since.
+        self._is_leaving = False
 
-        self._count = cursor.count  # The message's asks and steps so far.
+        self._count = cursor.count  # The message's waits so far.
+        # The entry of the wait that raises `TooManyWaits`, once there is one. The waits for the undo are free when the method has got that.
+        self._last = next((each.digest for each in cursor.entries.values() if mark_of(each) is MarkKind.EXHAUSTED), None)
+        self._may_undo = self._last is not None and cursor.is_new(self._last)
         self._open_bytes = 0
         self._result_bytes = sum([each.size for each in cursor.entries.values() if not each.callee])
         self._freed = 0  # The bytes that the cluster frees on its disks when the message ends.
@@ -155,12 +174,14 @@ class StrictWaits:
         # This function cancels a coroutine that outlasts its failed attempt, such as one that waits for a queue of its own tasks.
         self._abort: Callable[[], object] | None = None
         self._has_departure = bool(cursor.path.departure.expected)  # Whether operators still see an earlier attempt's departure.
-        self._has_timeout = any(mark_of(each) in _TIMEOUTS for each in cursor.entries.values())  # Whether work has followed a timeout.
+        # Whether work has followed a timeout.
+        self._has_timeout = any(mark_of(each) in _TIMEOUTS and each.size for each in cursor.entries.values())
         self._failing: Tracked | None = None  # The wait whose unexpected error is the `failure`.
 
         self.failure: BaseException | None = None
         self.unstorable: BaseException | None = None
         self.pause: float | None = None
+        self.waiting: Got | None = None
         self.has_withheld_step = False
         self.since = self.released_at = math.inf
 
@@ -178,7 +199,7 @@ class StrictWaits:
     @property
     def is_asking(self) -> bool:
         """Whether the call waits for something that may take long, and needs no slot."""
-        return bool(self._open_asks or self._in[StrictPhase.PAUSED]) or self._is_stalled
+        return bool(self._open_asks or self._in[StrictPhase.WAITING] or self._in[StrictPhase.PAUSED]) or self._is_stalled
 
     @property
     def runs_step(self) -> bool:
@@ -192,8 +213,9 @@ class StrictWaits:
         return start in self._tracked
 
     def needs_callee(self, wait: Beginning) -> bool:
-        """Return whether it is an ask that does more than read its stored outcome."""
-        return isinstance(wait, Asked) and self._tracked[wait].phase in (StrictPhase.HELD, StrictPhase.ASKING)
+        """Return whether it waits outside this process, and has no stored outcome."""
+        phases = StrictPhase.HELD, StrictPhase.ASKING, StrictPhase.WAITING
+        return isinstance(wait, Asked | NodeWaitStart) and self._tracked[wait].phase in phases
 
     def is_own_cancel(self, error: BaseException) -> bool:
         """Return whether an error is this message's own `CallCancelled`."""
@@ -203,12 +225,12 @@ class StrictWaits:
 
     def describe_effects(self) -> str:
         """Name the asks and steps that may have had an effect."""
-        return listed(describe_wait(each.start) for each in self._tracked.values() if not isinstance(each.start, Guard))
+        return listed(describe_wait(each.start) for each in self._tracked.values() if _has_effect(each.start))
 
     def describe_finished(self) -> str:
         """Name those that have succeeded."""
         finished = [each.start for each in self._tracked.values() if isinstance(each.outcome, Output)]
-        return listed(describe_wait(each) for each in finished if not isinstance(each, Guard))
+        return listed(describe_wait(each) for each in finished if _has_effect(each))
 
     def remark_on(self, error: BaseException) -> str:
         """Return what an operator should know about the error of the attempt, or ""."""
@@ -227,10 +249,10 @@ class StrictWaits:
     # -- the method asks for a wait ---------------------------------------------------------------------------------------------
 
     def add(self, start: Beginning, is_limited: bool) -> None:
-        """Take an ask or a step of the method.
+        """Take a wait of the method.
 
         Raises:
-            InvalidRequest, PayloadTooLarge: The call has exceeded a limit, or has used the name of a step twice.
+            InvalidRequest, PayloadTooLarge, TooManyWaits: The call has exceeded a limit, or has used a name twice.
         """
         self._note_activity()
         start.belong_to(self._message)
@@ -241,6 +263,8 @@ class StrictWaits:
         start.phase = WaitPhase.PENDING
         start.join(self)
         self._abort = start.abort
+        self.branches = start.branches
+        self._idling.end()
         wait.began_at = self._now()
         if not (self._open or self._due):
             self.since = wait.began_at
@@ -250,6 +274,7 @@ class StrictWaits:
         self._open_bytes += start.size
         if isinstance(start, Asked):
             self._open_asks[start.entry_id] += 1
+            self._is_noted &= start.timeout is None
         if self._cursor.knows(wait.id):
             self._replay(wait)
         self._advance()
@@ -259,10 +284,10 @@ class StrictWaits:
         error: BaseException | None = None
         if is_limited and self._open_bytes + start.size > MAX_WAITING_BYTES:
             error = PayloadTooLarge(f"the asks for which one call waits exceed {MAX_WAITING_BYTES:,} bytes; make fewer at once")
-        elif (is_limited or is_step) and self._count >= MAX_ASKS:
-            error = InvalidRequest(
-                f"one call has {MAX_ASKS:,} asks and steps, which is the limit; divide the work among messages, or use tell"
-            )
+        elif (is_limited or is_step) and self._count >= MAX_ASKS and self._last is None:
+            self._last = start.entry_id  # This wait ends with a stored failure, so that each attempt meets the limit at the same place.
+        elif self._last is not None and (not self._may_undo or self._count > MAX_ASKS + UNDO_WAITS):
+            error = too_many_waits(start)
         elif is_step and self._result_bytes >= MAX_RESULT_BYTES:
             text = f"the steps of this call have returned {self._result_bytes:,} bytes, and the limit is {MAX_RESULT_BYTES:,}"
             error = unstorable(PayloadTooLarge(f"{text}; return less, or divide the work among messages"))
@@ -279,14 +304,34 @@ class StrictWaits:
         if (tries := cursor.path.tries.get(wait.id)) is not None:
             wait.failures = tries.failures
             wait.last_error = tries.error
+        start = wait.start
+        if wait.id in cursor.left:
+            wait.has_left = True
+            if isinstance(start, Asked) and start.timeout is not None:
+                wait.owes_timeout = start.late()
+                wait.timeout_at = min(cursor.left[wait.id], self._now() + start.timeout)
+        if isinstance(start, NodeWaitStart):
+            start.was_used = cursor.has_used(wait.id)
         failure = cursor.failure_of(wait.id)
-        entry = cursor.entries.get(wait.start.entry_id)
+        entry = cursor.entries.get(start.entry_id)
         if failure is MarkKind.INTERRUPTED and cursor.has_end(wait.id):
             self._move(wait, StrictPhase.PARKED)
         elif failure not in (None, MarkKind.INTERRUPTED):
-            self._turn.read_outcome(self._new_request(wait, StrictPhase.READING, failure_id(wait.id)))
+            self._read_stored(wait, failure_id(wait.id))
         elif entry is not None and entry.size:
-            self._turn.read_outcome(self._new_request(wait, StrictPhase.READING))
+            self._read_stored(wait)
+
+    def _read_stored(self, wait: Tracked, mark_id: bytes = b"") -> None:
+        entry_id = mark_id or wait.start.entry_id
+        if not self._cursor.has_end(wait.id):
+            heapq.heappush(self._arrived, (self._cursor.entries[entry_id].order, len(self._tracked), wait))
+        outcome = self._cursor.path.outcomes.get(entry_id)
+        if outcome is not None and outcome.kind != "error":
+            self._set_ready(wait, outcome)
+        elif outcome is not None and mark_id:
+            self._take_failure(wait, outcome)
+        else:  # The error of a callee is read anew, since another ask of this attempt may have run that callee again.
+            self._turn.read_outcome(self._new_request(wait, StrictPhase.READING, mark_id))
 
     def patched(self, name: str, is_retired: bool) -> bool:
         """Return whether the message takes the new side of a change."""
@@ -307,6 +352,7 @@ class StrictWaits:
 
     def _move(self, wait: Tracked, phase: StrictPhase) -> None:
         """Let a wait enter a phase. It drops the request of the earlier phase."""
+        self._idling.end()
         if (request := wait.request) is not None:
             del self._requests[request]
             wait.request = None
@@ -358,6 +404,10 @@ class StrictWaits:
         if not self._is_ending:
             self._release_next()
             self._check_ending(self._now())
+        if self.only_waits:
+            self._idling.begin(has_asks=bool(self._in[StrictPhase.ASKING]))
+        else:
+            self._idling.end()
         if (self.failure is not None or self._has_method_ended) and not self._running:  # A task group would cancel a running step.
             self._end_all(AttemptEnded(_METHOD_HAS_ENDED if self.failure is None else str(self.failure)))
             if self._abort is not None:
@@ -378,13 +428,18 @@ class StrictWaits:
         if new := [each for each in waits if each.error is None and self._cursor.is_new(each.id)]:
             for wait in new:
                 self._recorder.note(wait.beginning)
-            self._has_timeout |= self._recorder.has_unbound(_TIMEOUTS)
-            self._recorder.bind()
+                if isinstance(wait.start, NodeWaitStart) and wait.start.problem:
+                    self._turn.note_dropped(f"a value of the signal {wait.start.name!r} that doesn't fit its type: {wait.start.problem}")
+            self._bind()
             self._turn.note_begun()
         for wait in waits:
             if (seconds := wait.start.give_up_after) is not None and wait not in self._limited:
                 self._limit(wait, seconds)
             self._try(wait)
+
+    def _bind(self) -> None:
+        self._has_timeout |= self._recorder.has_unbound(_TIMEOUTS)
+        self._recorder.bind()
 
     def _limit(self, wait: Tracked, seconds: float) -> None:
         wait.give_up_at = self._cursor.began.get(wait.id, self._now()) + seconds
@@ -395,7 +450,9 @@ class StrictWaits:
         """Choose the outcome that the method gets next, if one is due."""
         event = self._cursor.next
         if event is None:
-            wait = next(iter(self._in[StrictPhase.READY]), None)
+            while self._arrived and self._arrived[0][2].phase not in (StrictPhase.READING, StrictPhase.READY):
+                heapq.heappop(self._arrived)
+            wait = self._arrived[0][2] if self._arrived else next(iter(self._in[StrictPhase.READY]), None)
         else:
             wait = self._open.get(event.wait) if event.kind is EventKind.ENDED else None
         if wait is None or wait.phase is not StrictPhase.READY:
@@ -455,8 +512,9 @@ class StrictWaits:
         self._move(wait, StrictPhase.ENDED)
         self._limited.pop(wait, None)
         if wait.error is not None and not self._in[StrictPhase.PAUSED]:
-            self._failing_since = math.inf
-        if not isinstance(wait.outcome, Output) or isinstance(wait.start, Guard):
+            self.failing_since = math.inf
+        self._may_undo |= wait.start.entry_id == self._last
+        if not isinstance(wait.outcome, Output) or isinstance(wait.start, Guard | NodeWaitStart):
             self._names.free(wait.start)
 
     # -- trying a wait ----------------------------------------------------------------------------------------------------------
@@ -468,7 +526,7 @@ class StrictWaits:
         if isinstance(start, Asked):
             request = Asked(start.ask, start.meaning)
         else:
-            request = StepStart(start.name)
+            request = NodeWaitStart(start.wanted) if isinstance(start, NodeWaitStart) else StepStart(start.name)
             request.step = start.step
         request.mark_id = mark_id
         request.phase = WaitPhase.PENDING
@@ -485,10 +543,15 @@ class StrictWaits:
         batch = self._turn.batch()
         if wait.start.is_ask and wait.error is not None:  # The cluster lets a failed callee run again only in a new round.
             batch.notes().retried.append((self._message.topic, self._message.seq))
-        batch.begun.append(self._new_request(wait, StrictPhase.ASKING if wait.start.is_ask else StrictPhase.STARTING))
-        batch.size += wait.start.size + len(wait.start.name)
-        if not wait.start.is_ask:
+        start = wait.start
+        phase = StrictPhase.ASKING if start.is_ask else StrictPhase.WAITING if isinstance(start, NodeWaitStart) else StrictPhase.STARTING
+        batch.begun.append(self._new_request(wait, phase))
+        batch.size += start.size + len(start.name)
+        if phase is StrictPhase.STARTING:
             self._running[wait] = None
+        elif isinstance(start, NodeWaitStart):
+            milliseconds = start.wanted.milliseconds if start.is_timed else 0
+            wait.due_at = math.inf if milliseconds is None else self._cursor.began.get(wait.id, self._now()) + milliseconds / 1000
         self._restart_timeout(wait)
 
     def answered(self, request: Wait, outcome: Output) -> None:
@@ -503,7 +566,10 @@ class StrictWaits:
             self._set_ready(wait, outcome)
         elif request.mark_id:
             self._take_failure(wait, outcome)
-        elif is_seen_by_caller(error := error_for(cast("Asked", start).ask, outcome)):
+        elif not isinstance(start, Asked):  # The node has refused a signal or a cancel.
+            refusal = InvalidRequest(outcome.data.decode(errors="replace"))
+            self._fail_try(wait, refusal, describe(refusal))
+        elif is_seen_by_caller(error := error_for(start.ask, outcome)):
             self._set_ready(wait, error)
         else:
             self._fail_try(wait, error, describe(error))
@@ -513,6 +579,8 @@ class StrictWaits:
     def _take_failure(self, wait: Tracked, mark: Output) -> None:
         error = error_of_mark(wait.start, mark)
         wait.interruption = MarkKind(mark.target)
+        if isinstance(wait.start, NodeWaitStart):
+            wait.start.note_end(mark)
         if wait.interruption is MarkKind.RAISED and not is_deliberate(error):  # This process can't rebuild the step's error.
             self.fail(error)
         else:
@@ -522,6 +590,8 @@ class StrictWaits:
         self._move(wait, StrictPhase.READY)
         self._limited.pop(wait, None)
         wait.outcome = outcome
+        if isinstance(wait.start, NodeWaitStart) and isinstance(outcome, Output):
+            wait.start.note_end(outcome)
 
     def _leave_function(self, wait: Tracked, awaited: StepResult) -> None:
         """Note that the function of a step has ended, and that its task awaits `awaited`."""
@@ -581,7 +651,8 @@ class StrictWaits:
         cap = math.inf if start.give_up_after is None else start.give_up_after * PAUSE_SHARE
         around = self._around
         wait.retry_at = now + pause_after(wait.failures, around.rules, around.max_backoff, (around.actor, wait.id.hex()), cap)
-        self._failing_since = min(self._failing_since, now)
+        self.failing_since = min(self.failing_since, now)
+        self._is_noted = False
         self._move(wait, StrictPhase.PAUSED)
         self._alarms.add(wait.retry_at, wait)
         self._restart_timeout(wait)
@@ -590,8 +661,10 @@ class StrictWaits:
             self._turn.note_retry(text + _remark_on_retries(wait))
             around.warn(text + _remark_on_retries(wait), error, self._turn.key)
 
-    def _store(self, tries: Tries | None = None, departure: Departure | None = None) -> None:
-        self._turn.batch().notes().paths.append(PathNote(self._message.topic, self._message.seq, [], tries, departure))
+    def _store(self, tries: Tries | None = None, departure: Departure | None = None, left: dict[bytes, float] | None = None) -> None:
+        now = self._now()
+        seconds = None if left is None else {wait: None if end == math.inf else max(0.0, end - now) for wait, end in left.items()}
+        self._turn.batch().notes().paths.append(PathNote(self._message.topic, self._message.seq, [], tries, departure, seconds))
 
     # -- the method stops a wait ------------------------------------------------------------------------------------------------
 
@@ -618,6 +691,11 @@ class StrictWaits:
                 self.fail(overtime(self._around.timeout))
             case MethodEnded():
                 self._has_method_ended = True
+            case SignalUsed():
+                self._note_woken()
+                self._recorder.note_used(wait.id, start.name)
+            case Inspected():
+                self._idling.take_work(event.period, event.work)
         self._advance()
 
     def _stop(self, wait: Tracked, error: BaseException) -> None:
@@ -629,7 +707,8 @@ class StrictWaits:
         if wait.phase is StrictPhase.PARKED:
             self._note_replayed(wait)
         elif has_begun and not self._cursor.has_end(wait.id):
-            self._recorder.note_end(wait.id, self._mark(wait, MarkKind.INTERRUPTED, Output("error", "", b"")))
+            is_timed = isinstance(wait.start, NodeWaitStart) and wait.start.is_timed  # Stopping such a wait is no failure.
+            self._recorder.note_end(wait.id, self._mark(wait, MarkKind.INTERRUPTED, None if is_timed else Output("error", "", b"")))
         if wait is self._released:
             self._released = None
         if wait is self._cancelling:
@@ -665,11 +744,12 @@ class StrictWaits:
         self._advance()
 
     def _restart_timeout(self, wait: Tracked) -> None:
-        if wait.owes_timeout is not None and wait.timeout_at == math.inf and isinstance(wait.start, Asked):
-            wait.timeout_at = self._now() + (wait.start.timeout or 0.0)
+        if wait.owes_timeout is not None and isinstance(wait.start, Asked):
+            if wait.timeout_at == math.inf:
+                wait.timeout_at = self._now() + (wait.start.timeout or 0.0)
             self._alarms.add(wait.timeout_at, wait)
 
-    def _mark(self, wait: Tracked, kind: MarkKind, outcome: Output) -> Mark:
+    def _mark(self, wait: Tracked, kind: MarkKind, outcome: Output | None) -> Mark:
         start = wait.start
         seconds = max(0.0, self._now() - wait.began_at)
         return Mark(failure_id(wait.id), self._message.topic, self._message.seq, kind, start.entry_id, start.name, outcome, seconds)
@@ -692,6 +772,8 @@ class StrictWaits:
             self._review(wait)
 
     def _reason_to_end(self, wait: Tracked) -> MarkKind | None:
+        if wait.start.entry_id == self._last:
+            return MarkKind.EXHAUSTED
         if self._must_cancel:
             return MarkKind.CANCELLED
         has_used_attempts = wait.start.attempts is not None and wait.failures >= wait.start.attempts
@@ -729,6 +811,55 @@ class StrictWaits:
         self._turn.batch().waiters.append(lambda is_stored: self._turn.read_outcome(request) if is_stored else None)
         self._withdraw(wait)
 
+    # -- a call that only waits -------------------------------------------------------------------------------------------------
+
+    @property
+    def only_waits(self) -> bool:
+        """Whether all its open waits are node waits, asks and pauses."""
+        waits = self._in
+        count = len(waits[StrictPhase.ASKING]) + len(waits[StrictPhase.WAITING]) + len(waits[StrictPhase.PAUSED])
+        return 0 < count == len(self._open) and not (self._running or self._released or self._is_ending) and self._cursor.is_done
+
+    def _prepare_waiting(self) -> Got:
+        """Store what the next attempt must know, and name the outcomes that it lacks."""
+        # The method may have acted on its latest outcomes, for example by stopping a wait, which must not begin again.
+        if self._recorder.has_events:
+            self._bind()
+        self._store_left()
+        awaited = [*self._in[StrictPhase.ASKING], *self._in[StrictPhase.WAITING]]
+        return Got(self._message.topic, self._message.seq, [each.start.entry_id for each in awaited], False)
+
+    def _store_left(self) -> None:
+        is_paused = () if self.blocks else self._in[StrictPhase.PAUSED]
+        if left := {each.id: each.expires_at for each in self._open.values() if each.expires_at < math.inf or each in is_paused}:
+            self._cursor.left = left
+            self._store(left=left)
+
+    def note_waiting(self) -> None:
+        """Tell the cluster that a call which stays in its process only waits."""
+        if not self._is_noted:
+            self._is_noted = True
+            self._turn.note_waiting(self._prepare_waiting())
+
+    def leave_to_wait(self) -> None:
+        """End the attempt. The next one follows an outcome, or a time of its waits."""
+        self._is_leaving = True
+        waiting = self._prepare_waiting()
+        seconds = max(0.0, min(each.review_at for each in self._open.values()) - self._now())
+        if self._in[StrictPhase.PAUSED]:
+            self.leave()
+            self.pause = seconds
+            self.waiting = waiting
+            self._advance()
+        else:
+            self._turn.leave(waiting, seconds)
+
+    def note_failure(self) -> None:
+        """Let each timeout that has expired begin again, since the attempt has failed."""
+        expired = {each.id for each in self._tracked.values() if each.failure is not None and each.failure[0] is MarkKind.TIMED_OUT}
+        if not expired.isdisjoint(self._cursor.left):
+            self._store(left={wait: end for wait, end in self._cursor.left.items() if wait not in expired})
+
     # -- time, and the end of the attempt ---------------------------------------------------------------------------------------
 
     @property
@@ -755,12 +886,13 @@ class StrictWaits:
             return math.inf
         if any(isinstance(each.start, Asked) and each.start.timeout is not None for each in paused):  # Its time would begin again.
             return math.inf
-        return -math.inf if self.blocks and not self._has_branches else self._failing_since + STAY
+        return -math.inf if self.blocks and not self._has_branches else self.failing_since + STAY
 
     def _check_ending(self, now: float) -> None:
         if now >= self.depart_at:
             self._depart()
         elif now >= self._leave_at:
+            self._store_left()
             self.leave()
 
     def _depart(self) -> None:
@@ -787,7 +919,7 @@ class StrictWaits:
     def wake_at(self) -> float:
         if self._is_ending:  # Only a coroutine that hangs in a step is still interrupted.
             return self.give_up_at
-        return min(self.give_up_at, self._alarms.first, self.depart_at, self._leave_at)
+        return min(self.give_up_at, self._alarms.first, self.depart_at, self._leave_at, self._idling.check_at)
 
     def flush(self) -> None:
         """Do what has become due."""
@@ -795,6 +927,8 @@ class StrictWaits:
         for wait in [*self._deadlines.take_due(now), *self._alarms.take_due(now)]:
             self._review(wait)
         self._advance()
+        if now >= self._idling.check_at:
+            self._idling.check()
         self._turn.follow_waits()
 
     def withhold_steps(self) -> None:
@@ -803,6 +937,9 @@ class StrictWaits:
         self._turn.follow_waits()
 
     def _end_all(self, error: BaseException) -> None:
+        # An error would end the task of a wait, and `asyncio.wait` would return as if the signal had come. So all tasks are cancelled first.
+        if self.branches is not None and self._open and (self._is_leaving or self._in[StrictPhase.WAITING]):
+            self.branches.cancel()
         for wait in [*self._open.values(), *self._due]:
             self._move(wait, StrictPhase.ENDED)
             self._names.free(wait.start)
@@ -816,6 +953,7 @@ class StrictWaits:
         self._has_method_ended = True
         self._recorder.drop_results()
         self._end_all(error)
+        self._idling.end()
         self._turn.batch().growth -= self._freed
 
     # -- for the test helpers, whose clock stands still -------------------------------------------------------------------------
@@ -834,6 +972,10 @@ class StrictWaits:
         self.flush()
 
 
+def _has_effect(start: Beginning) -> bool:
+    return not (isinstance(start, Guard) or (isinstance(start, NodeWaitStart) and start.is_timed))
+
+
 def _resolve(wait: Tracked, outcome: Output | BaseException) -> None:
     awaited = wait.awaited
     if not awaited.reply.done:
@@ -848,5 +990,5 @@ def _remark_on_retries(wait: Tracked) -> str:
     start = wait.start
     if start.attempts is not None or start.give_up_after is not None:
         return f" ({describe_wait(start)} is retried until it gives up)"
-    options = "give_up_after" if start.is_ask else "attempts or give_up_after"
+    options = "give_up_after" if isinstance(start, Asked | NodeWaitStart) else "attempts or give_up_after"
     return f" ({describe_wait(start)} is retried for ever; to limit that, pass {options} to using)"

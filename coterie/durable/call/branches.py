@@ -1,0 +1,134 @@
+"""Follows the asyncio tasks of a strict call, to find out whether all of them wait.
+
+It relies on the event loop's task factory, which it installs in front of any other. Only the loop's thread reads the tasks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import weakref
+from collections.abc import Callable
+from contextvars import Context
+from typing import Any
+
+from coterie.durable.call.call import ActorCall
+from coterie.durable.turns.asks import BranchWork, Inspected
+from coterie.sdk.calls.actor_call import CURRENT_CALL
+
+
+class CallBranches:
+    """The tasks of one call. Create it in the call's own task.
+
+    Attributes:
+        waiting: The tasks that are in a step, an ask or a node wait.
+    """
+
+    def __init__(self, call: ActorCall) -> None:
+        self._call = weakref.ref(call)  # The call refers to this object, and both are freed without the garbage collector.
+        self._loop = asyncio.get_running_loop()
+        self._main = call.main_task
+        # This maps each further task to the task that has created it.
+        self._parents: weakref.WeakKeyDictionary[asyncio.Task[Any], asyncio.Task[Any] | None] = weakref.WeakKeyDictionary()
+        self.waiting: set[asyncio.Task[Any]] = set()
+        self._remaining: float | None = None  # The seconds that are left of the class's timeout, while that is suspended.
+        if not isinstance(factory := self._loop.get_task_factory(), _Factory):
+            self._loop.set_task_factory(_Factory(factory))
+
+    def add(self, task: asyncio.Task[Any]) -> None:
+        self._parents[task] = asyncio.current_task(self._loop)
+
+    # -- any thread -------------------------------------------------------------------------------------------------------------
+
+    def inspect(self, period: int) -> None:
+        self._soon(self._report, period)
+
+    def suspend_timeout(self, is_suspended: bool) -> None:
+        if (call := self._call()) is not None and call.limit is not None:
+            self._soon(self._suspend, is_suspended)
+
+    def cancel(self) -> None:
+        self._soon(self._cancel)
+
+    def _soon(self, function: Callable[..., object], *args: object) -> None:
+        def run() -> None:
+            if (call := self._call()) is not None and call.is_open:
+                function(call, *args)
+
+        with contextlib.suppress(RuntimeError):  # A closed event loop raises RuntimeError.
+            self._loop.call_soon_threadsafe(run, context=Context())
+
+    # -- the event loop's thread ------------------------------------------------------------------------------------------------
+
+    def _report(self, call: ActorCall, period: int) -> None:
+        if call.report is not None:
+            call.report(Inspected(period, self.find_work()))
+
+    def _suspend(self, call: ActorCall, is_suspended: bool) -> None:
+        if (limit := call.limit) is None or limit.expired():
+            return
+        if is_suspended and (end := limit.when()) is not None:
+            self._remaining = end - self._loop.time()
+            limit.reschedule(None)
+        elif not is_suspended and self._remaining is not None:
+            limit.reschedule(self._loop.time() + self._remaining)
+            self._remaining = None
+
+    def _cancel(self, call: ActorCall) -> None:
+        call.is_aborted = True
+        for task in [self._main, *self._parents]:
+            if task is not None:
+                task.cancel()
+
+    def find_work(self) -> BranchWork:
+        """Return whether some task may continue without the outcome of a wait."""
+        parents = dict(self._parents)
+        others = [task for task in (self._main, *parents) if task is not None and not task.done() and task not in self.waiting]
+        work = dict.fromkeys(others, BranchWork.SOME)
+        # After the error of one task, `gather` returns although it still follows the others. So an ended task makes its parent doubtful.
+        doubtful = {parent for task, parent in parents.items() if task.done()}
+        for task, parent in parents.items():
+            if parent in work and not task.done() and (callbacks := _callbacks_of(task)):
+                # A task group follows its tasks while the body of its block still runs.
+                is_grouped = all(isinstance(getattr(each, "__self__", None), asyncio.TaskGroup) for each in callbacks)
+                work[parent] = min(work[parent], BranchWork.MAYBE if is_grouped or parent in doubtful else BranchWork.NONE)
+        return max(work.values(), default=BranchWork.NONE)
+
+
+class _Factory:
+    """Creates tasks like the factory that it replaces, and adds each to its call."""
+
+    def __init__(self, earlier: Callable[..., asyncio.Future[Any]] | None) -> None:
+        self._earlier = earlier
+
+    def __call__(self, loop: asyncio.AbstractEventLoop, coroutine: Any, /, **options: Any) -> Any:
+        task = asyncio.Task(coroutine, loop=loop, **options) if self._earlier is None else self._earlier(loop, coroutine, **options)
+        context = options.get("context")
+        call = CURRENT_CALL.get() if context is None else context.get(CURRENT_CALL)
+        if isinstance(call, ActorCall) and call.branches is not None and isinstance(task, asyncio.Task):
+            call.branches.add(task)
+        return task
+
+
+class _Collector(list[object]):
+    """Equals nothing, and keeps each object with which it is compared."""
+
+    __hash__ = None
+
+    def __eq__(self, other: object) -> bool:
+        self.append(other)
+        return False
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    def __call__(self, task: object) -> None:
+        """Exists only because a callback must be callable."""
+
+
+def _callbacks_of(task: asyncio.Task[Any]) -> list[object]:
+    """Return the callbacks of a task. Code that awaits the task has added one."""
+    # asyncio has no method that lists them. But `remove_done_callback` compares its argument with each, and removes only equal ones.
+    collector = _Collector()
+    task.remove_done_callback(collector)
+    return collector

@@ -1,0 +1,156 @@
+"""Runs a sleep, a `wait_for`, or an actor's signal or cancel, inside a call.
+
+The node gives each its outcome. Only this process knows the type of a signal, so it drops a value that doesn't fit by beginning a further
+wait, which takes over the due time.
+"""
+
+from __future__ import annotations
+
+import math
+from datetime import timedelta
+from typing import Any, Final
+
+from coterie.actors.errors import InvalidRequest, UndecodablePayload
+from coterie.actors.runtime.durations import LONGEST, Duration, seconds
+from coterie.durable.call.awaiting import Awaiting
+from coterie.durable.call.call import ActorCall, Keeper, WaitControls, hide_from_method
+from coterie.durable.encoding.codec import Classes
+from coterie.durable.encoding.replies import warn_of_unknown_fields
+from coterie.durable.turns.asks import NodeWaitStart, SignalUsed
+from coterie.sdk.calls.actor_call import warn_once
+from coterie.state.durable.commands import DROPPED, SIGNALLED, EventKind, NodeWait, Output, Target
+
+_AGAIN: Final = object()
+
+
+def to_milliseconds(what: str, value: Duration) -> int:
+    """Convert the time of a wait. Raises InvalidRequest."""
+    # A deadline minus `self.node.now()` is negative once the deadline has passed, and such a wait ends at once.
+    if isinstance(value, timedelta) and value < timedelta(0):
+        return 0
+    try:
+        if (found := seconds(value)) > LONGEST:
+            raise ValueError("give a time of up to 30 years")
+    except ValueError as error:
+        raise InvalidRequest(f"{what} has the time {value!r:.80}: {error}") from None
+    # Rounding to microseconds comes first, because 700 ms as a float may be slightly more than 700 ms.
+    return math.ceil(round(found * 1e6) / 1000)
+
+
+class NodeWaitRun:
+    """One use of such a wait. Its result is a signal's value, an answer, or None.
+
+    Args:
+        values: The types of the signal, for a `wait_for`.
+        give_up_after: In seconds, for a signal or a cancel that the node keeps refusing.
+
+    Raises:
+        InvalidRequest: The call has already got this signal.
+    """
+
+    def __init__(
+        self,
+        keeper: Keeper,
+        call: ActorCall,
+        kind: EventKind,
+        name: str,
+        *,
+        milliseconds: int | None = None,
+        values: Classes | None = None,
+        target: Target | None = None,
+        give_up_after: float | None = None,
+    ) -> None:
+        self._keeper = keeper
+        self._call = call
+        self._values = values
+        self._give_up_after = give_up_after
+        self._wanted = NodeWait(b"", "", 0, kind, name, milliseconds, target=target)
+        self._problem = ""  # Why the latest value has been dropped.
+        if kind is EventKind.WAIT_FOR:
+            self._check_wait_for(name)
+
+    def _check_wait_for(self, name: str) -> None:
+        call = self._call
+        if name in call.signals:
+            raise InvalidRequest(
+                f"this call has already got the signal {name!r}, and a name has only one value; "
+                "number the names, as in f'reply {round}', or send a stream of events as messages"
+            )
+        if any(each.kind in ("tell", "enqueue") for each in call.outputs):
+            warn_once(
+                f"{call.actor_class.__qualname__} waits for a signal after a tell or a task, which leave only when the call has ended. "
+                "So nobody may have been asked; request the signal with a step or an ask"
+            )
+
+    def _new_wait(self) -> NodeWaitStart:
+        wait = NodeWaitStart(self._wanted, self._problem)
+        wait.give_up_after = self._give_up_after
+        return wait
+
+    def run(self) -> Any:
+        result = _AGAIN
+        while result is _AGAIN:
+            wait = self._new_wait()
+            self._call.note_wait(wait)
+            controls = self._keeper.begin_wait(self._call, wait)
+            result = self._result_of(wait, controls)
+        return result
+
+    async def arun(self) -> Any:
+        result = _AGAIN
+        while result is _AGAIN:
+            wait = self._new_wait()
+            await self._call.before_wait(self._keeper.is_strict)
+            arrival = self._call.arrival_of(wait)
+            awaiting = Awaiting(self._keeper, self._call, wait)
+            try:
+                await arrival()
+                if wait.reply.error is not None:
+                    self._call.give_lead()
+                result = self._result_of(wait, awaiting.controls)
+            except BaseException as error:
+                awaiting.note_error(error)
+                raise
+            finally:
+                awaiting.end()
+        return result
+
+    def _result_of(self, wait: NodeWaitStart, controls: WaitControls) -> object:
+        try:
+            outcome = wait.reply.get()
+        finally:
+            self._call.waited = max(self._call.waited, wait.ended_after)
+        if wait.wanted.target is not None:
+            return outcome.data.decode()
+        if outcome.target == DROPPED:
+            return self._drop(wait, "")
+        if outcome.target != SIGNALLED:
+            return None
+        try:
+            value = self._decode(wait, outcome)
+        except Exception as error:
+            if isinstance(error, UndecodablePayload) and not wait.was_used:
+                return self._drop(wait, str(error))
+            controls.give_up(error)  # The turn must not mistake this for an error of the method.
+            hide_from_method(wait, error)
+            raise
+        self._call.signals.add(wait.name)
+        controls.report(SignalUsed())
+        return value
+
+    def _decode(self, wait: NodeWaitStart, outcome: Output) -> object:
+        assert self._values is not None
+        try:
+            value = self._values.decode(outcome.data, outcome.headers)
+        except UndecodablePayload as error:
+            if not wait.was_used:
+                raise
+            text = f"an earlier attempt has used the signal {wait.name!r}, which no longer fits: {error}. Its type must accept that value"
+            raise UndecodablePayload(text) from None
+        warn_of_unknown_fields(f"the signal {wait.name!r}", self._values, outcome, value)
+        return value
+
+    def _drop(self, wait: NodeWaitStart, problem: str) -> object:
+        self._wanted = self._wanted._replace(dropped=wait.entry_id)
+        self._problem = problem
+        return _AGAIN

@@ -1,0 +1,261 @@
+"""The rules for sleeps, waits for signals, and an actor's own signals and cancels.
+
+Pure code. These are *node waits*, since the node gives them their outcomes, with or without a worker. Each has an entry in its message's
+journal. Until it has an outcome it is *open*: it has a row here, and is filed among the timers if it has a due time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import msgspec
+
+from coterie.proto.formats import FORMAT_14
+from coterie.proto.record_batch import CLASS_HEADER, KEY_HEADER
+from coterie.state.commands import Refused, Result, Stepped
+from coterie.state.durable import cancels
+from coterie.state.durable.asks import Party
+from coterie.state.durable.commands import (
+    DROPPED,
+    ENDED_AT,
+    REFUSED,
+    SIGNALLED,
+    TIMED_WAITS,
+    EventKind,
+    Identity,
+    NodeWait,
+    Output,
+    PathNote,
+    Target,
+    Waiting,
+    kind_of_wait,
+)
+from coterie.state.durable.journal_entries import Entry, journal_key
+from coterie.state.durable.repairs import CancelMessage, SignalMessage, SignalOutcome
+from coterie.state.durable.signals import Signal
+from coterie.state.durable.timers import Due
+from coterie.state.durable.tombstones import removed_at
+from coterie.state.table_kinds import REBUILT, Kind, Scope
+from coterie.state.tables import END, Table, Tables, number_key, pack, text_key
+
+if TYPE_CHECKING:
+    from coterie.state.durable.table import ActorTable
+
+# An actor's signal or cancel searches this many messages of a mailbox in one command. The leader's next commands continue the search.
+SEARCH_STEP: Final = 128
+_NUMBER: Final = "\x1fn"  # This header of an outcome has the number of its signal.
+
+
+class OpenWait(NamedTuple):
+    """A node wait without an outcome. Times are Unix milliseconds."""
+
+    key: str
+    topic: str  # `topic` and `seq` come from the `Identity` of the waiting message.
+    seq: int
+    id: bytes
+    kind: EventKind
+    name: str
+    since: int
+    due: int  # The time at which a sleep ends, a timeout expires, or a search continues. It is 0 if the wait has no limit.
+    target: Target | None = None
+    after: int = 0  # The search for the target continues after this position in its mailbox.
+
+    @property
+    def row(self) -> bytes:
+        return _prefix(self.key, self.kind, self.name) + self.id
+
+    @property
+    def filed(self) -> Due:
+        return Due(self.due, self.key, "", wait=self.row)
+
+
+# This table holds the open waits of an actor, each under its `row`.
+OPEN_WAITS: Final = Kind[OpenWait](b"wO", pack, msgspec.msgpack.Decoder(OpenWait).decode, scope=Scope.ACTOR, salvage=REBUILT)
+
+
+def _prefix(key: str, kind: EventKind, name: str) -> bytes:
+    return text_key(key) + text_key(kind.value, name)
+
+
+def due_of(entry: Entry) -> int:
+    """Return the due time of a sleep or a `wait_for` by its entry, or 0."""
+    return int.from_bytes(entry.digest)
+
+
+class NodeWaits(dict[str, Table[OpenWait]]):
+    """The open waits of all actors."""
+
+    def __init__(self, tables: Tables, table: ActorTable) -> None:
+        super().__init__()
+        self._tables = tables
+        self._table = table
+        self._clock = table.clock
+        self._journals = table.journals
+        self._journals.on_stop = self._stop
+
+    def add_actor(self, name: str) -> None:
+        self[name] = self._tables.open(OPEN_WAITS, text_key(name))
+
+    # -- reads ------------------------------------------------------------------------------------------------------------------
+
+    def of(self, party: Party) -> Iterator[OpenWait]:
+        """Yield the open sleeps and waits for signals of a key or a named actor."""
+        return (each for each in self._with_prefix(party.actor, text_key(party.key)) if each.kind in TIMED_WAITS)
+
+    def _with_prefix(self, actor: str, prefix: bytes) -> Iterator[OpenWait]:
+        rows = self.get(actor)
+        return (each for _, each in rows.items(prefix, prefix + END)) if rows else iter(())
+
+    # -- commits ----------------------------------------------------------------------------------------------------------------
+
+    def take_paths(self, party: Party, notes: Sequence[PathNote]) -> None:
+        """Note which signals the method has used."""
+        for note in notes if self._table.signals[party.actor] else ():
+            for event in note.events:
+                if event.kind is EventKind.ENDED and event.label:
+                    self._table.signals.note_used(party.actor, journal_key(party.key, note.topic, note.seq), event.label)
+
+    def begin(self, party: Party, wait: NodeWait) -> None:
+        """Open a wait. One that has begun before keeps its due time, and its outcome."""
+        if self._clock.format < FORMAT_14 or not wait.seq or (wait.kind not in TIMED_WAITS and wait.target is None):
+            return
+        now = self._clock.milliseconds
+        row = journal_key(party.key, wait.topic, wait.seq)
+        entries = self._journals[party.actor].entries
+        first = entries.get(row + wait.id)
+        if first is None and wait.dropped:
+            first = self._drop_value(party, row, wait)
+        if first is not None:
+            since, due = round(first.since * 1000), due_of(first)
+        else:
+            since, due = now, 0 if wait.milliseconds is None else max(1, now + wait.milliseconds)
+        entry = Entry(wait.id, number_key(due), wait.kind.encode(), label=wait.name, since=since / 1000)
+        opened = OpenWait(party.key, wait.topic, wait.seq, wait.id, wait.kind, wait.name, since, due, wait.target)
+        if self[party.actor].get(opened.row) is not None or not self._journals.begin_wait(party, wait.topic, wait.seq, entry):
+            return
+        signal = self._table.signals.first(party.actor, row, wait.name) if wait.kind is EventKind.WAIT_FOR else None
+        if wait.target is not None:
+            self._search(party.actor, opened)
+        # A value that was there before the first beginning counts in any case, whatever the clocks of two nodes say.
+        elif signal is not None and (first is None or not due or signal.time < due):
+            self._end(party.actor, opened, _outcome_for(signal))
+        elif 0 < due <= now:
+            self._end(party.actor, opened, Output("reply", "", b""))
+        else:
+            self._open(party.actor, opened)
+
+    def _drop_value(self, party: Party, row: bytes, wait: NodeWait) -> Entry | None:
+        """Discard the value of the wait that this one continues. Returns that entry."""
+        kept = self._table.asks.kept[party.actor]
+        entry = self._journals[party.actor].entries.get(row + wait.dropped)
+        answer = kept.get(row[:16] + wait.dropped)
+        if entry is None or answer is None or kind_of_wait(entry) is not EventKind.WAIT_FOR:
+            return None
+        number = (answer.reply.headers or {}).get(_NUMBER, "0")
+        self._table.signals.drop(party.actor, row, entry.label, int(number) if number.isdecimal() else 0)
+        # Each later attempt must pass this value too, even if a deploy has changed the type since.
+        kept.replace(row[:16] + wait.dropped, answer._replace(reply=Output("reply", DROPPED, b"")))
+        return entry
+
+    # -- open waits -------------------------------------------------------------------------------------------------------------
+
+    def _open(self, actor: str, wait: OpenWait) -> None:
+        self[actor].add(wait.row, wait)
+        if wait.due:
+            self._table.timers[actor].file(wait.filed)
+            self._table.schedule.expect(wait.due)
+
+    def _close(self, actor: str, wait: OpenWait) -> None:
+        self[actor].remove(wait.row)
+        if wait.due:
+            self._table.timers[actor].unfile(wait.filed)
+
+    def _stop(self, party: Party, entry: Entry) -> None:
+        """Close the wait of an entry if it is open, and give it no outcome."""
+        kind = kind_of_wait(entry)
+        if kind is not None and (wait := self[party.actor].get(_prefix(party.key, kind, entry.label) + entry.id)) is not None:
+            self._close(party.actor, wait)
+
+    def _end(self, actor: str, wait: OpenWait, outcome: Output) -> None:
+        """Give its outcome to a wait that is not open."""
+        if wait.kind in TIMED_WAITS:
+            # The clock of this command's node may be behind the one that has set the due time.
+            ended_at = max(self._clock.milliseconds, wait.since if outcome.target else wait.due)
+            outcome = outcome._replace(headers=(outcome.headers or {}) | {ENDED_AT: str(ended_at)})
+        self._journals.end_wait(Party(actor, wait.key), wait.topic, wait.seq, wait.id, outcome)
+
+    def fire(self, actor: str, due: Due) -> None:
+        """Continue a wait whose `Due` has just been taken."""
+        wait = self[actor][due.wait]
+        self[actor].remove(due.wait)
+        if wait.target is not None:
+            self._search(actor, wait)
+        else:
+            self._end(actor, wait, Output("reply", "", b""))
+
+    def take_signal(self, party: Party, identity: Identity, name: str) -> None:
+        """End the open waits for a name. One that is overdue gets its timeout."""
+        signal = self._table.signals.first(party.actor, journal_key(party.key, identity.topic, identity.seq), name)
+        for wait in list(self._with_prefix(party.actor, _prefix(party.key, EventKind.WAIT_FOR, name))):
+            if signal is not None and (wait.topic, wait.seq) == identity[:2]:
+                self._close(party.actor, wait)
+                self._end(party.actor, wait, Output("reply", "", b"") if 0 < wait.due <= signal.time else _outcome_for(signal))
+
+    def _search(self, actor: str, wait: OpenWait) -> None:
+        """Take one step of an actor's signal or cancel, whose wait is not open."""
+        to = wait.target
+        assert to is not None
+        revision = self._clock.revision
+        if wait.kind is EventKind.CANCEL:
+            result = cancels.cancel_message(self._table, CancelMessage(to.actor, to.key, to.ticket, "", wait.after, SEARCH_STEP), revision)
+        else:
+            command = SignalMessage(to.actor, to.key, wait.name, to.data, to.cls, to.ticket, "", wait.after, SEARCH_STEP)
+            result = signal_message(self._table, command, revision)
+        if isinstance(result, Refused):
+            self._end(actor, wait, Output("error", REFUSED, result.text.encode()))
+            return
+        assert isinstance(result, Stepped)
+        if isinstance(result.next, int):  # The next step is due a moment later, so that it belongs to another command.
+            self._open(actor, wait._replace(due=self._clock.milliseconds + 1, after=result.next))
+        else:
+            self._end(actor, wait, Output("reply", "", result.text.encode()))
+
+
+def _outcome_for(signal: Signal) -> Output:
+    return Output("reply", SIGNALLED, signal.data, {_NUMBER: str(signal.number)} | ({CLASS_HEADER: signal.cls} if signal.cls else {}))
+
+
+def signal_message(table: ActorTable, command: SignalMessage, index: int) -> Result:
+    if bool(command.ticket) == bool(command.message):
+        return Refused("a signal needs either a message_id, or the id of a waiting message; give exactly one")
+    if not command.name or command.data.strip() in (b"", b"null"):
+        return Refused("a signal needs a name and a value, since wait_for returns None after its timeout; send a value such as True")
+    if refusal := table.refusal_for(command.actor, {KEY_HEADER: command.key}):
+        return Refused(refusal)
+    if table[command.actor].stored_at and not table[command.actor].finish:
+        return Refused(f"the actor {command.actor!r} can't wait for signals; register its class with strict=True")
+    party = Party(command.actor, command.key)
+    if command.ticket and not table.receipts.waits(command.ticket):
+        return _answer(SignalOutcome.TOO_LATE if table.receipts.knows(command.ticket) else SignalOutcome.UNKNOWN)
+    found = cancels.find_message(table, party, command)
+    if isinstance(found, int):
+        return Stepped({}, found)
+    if found is None:  # If a ticket still waits, its message has ended, and its reply is in the outbox.
+        return _answer(SignalOutcome.TOO_LATE if command.ticket else SignalOutcome.UNKNOWN)
+    return _store_signal(table, party, found[1], command)
+
+
+def _store_signal(table: ActorTable, party: Party, waiting: Waiting, command: SignalMessage) -> Result:
+    if removed_at(waiting.message):
+        return _answer(SignalOutcome.TOO_LATE)
+    identity = Identity.of(waiting.message)
+    outcome = table.signals.add(party, identity.topic, identity.seq, command, table.clock.milliseconds)
+    if not isinstance(outcome, SignalOutcome):
+        return Refused(outcome)
+    table.waits.take_signal(party, identity, command.name)
+    return _answer(outcome)
+
+
+def _answer(outcome: SignalOutcome) -> Stepped:
+    return Stepped({}, text=outcome.value)

@@ -1,0 +1,434 @@
+"""Strict calls sleep and wait for signals on a real node, outside their process."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import inspect
+import itertools
+import threading
+from collections import Counter
+from datetime import timedelta
+
+import pytest
+
+from coterie import AsyncClusterActor, CallCancelled, ClusterActor, DeadlineExceeded, InvalidRequest, PayloadTooLarge, TooManyWaits
+from coterie.durable.turns.strict import waits as strict_waits
+from coterie.testing import LocalCluster
+from tests.support.waiting import TIMEOUT, eventually
+
+NUMBERS = itertools.count()
+
+
+class World:
+    """One registered class, whose method runs a story. A plain class has no event loop."""
+
+    def __init__(self, node, is_async):
+        self.node = node
+        self.is_async = is_async
+        self.name = f"flow-{next(NUMBERS)}"
+        self.done = []
+        self.runs = Counter()
+        self.stops = Counter()  # This counts the instances of each key that have left the process.
+
+    def start(self, story, each="key", **options):
+        world = self
+
+        class Counting:
+            def on_stop(self):
+                world.stops[getattr(self, "key", "")] += 1
+
+        class Plain(Counting, ClusterActor[int]):
+            def run(self, part: str) -> str:
+                world.runs[part] += 1
+                try:
+                    story(Call(self, world, part)).send(None)
+                except StopIteration as end:
+                    return str(end.value)
+                raise AssertionError("a plain story has awaited something")
+
+        class Async(Counting, AsyncClusterActor[int]):
+            async def run(self, part: str) -> str:
+                world.runs[part] += 1
+                return str(await story(Call(self, world, part)))
+
+        self.cls = Async if self.is_async else Plain
+        self.each = each
+        self.node.register(self.cls, name=self.name, each=each, **({"strict": True} | options))
+
+    def address(self, key="ada"):
+        return self.node.actor_named(self.name, self.cls, key=key if self.each else None).using(message_id=key)
+
+    def send(self, key="ada"):
+        self.address(key).tell(self.cls.run, key)
+        return self.address(key)
+
+    def submit(self, key="ada"):
+        return self.address(key).submit(self.cls.run, key)
+
+    def wait_until_left(self, key="ada", times=1):
+        eventually(lambda: self.stops[key] >= times)
+
+    @property
+    def status(self):
+        return next(each for each in self.node.status().actors if each.name == self.name)
+
+
+class Call:
+    def __init__(self, actor, world, key):
+        self.actor = actor
+        self.node = actor.node
+        self.key = key
+        self._world = world
+
+    async def step(self, name):
+        await result_of(self.node.step(name, self._world.done.append, name))
+
+    async def sleep(self, name, duration):
+        await result_of(self.node.sleep(name, duration))
+
+    async def wait_for(self, name, returns=bool, timeout=None):
+        return await result_of(self.node.wait_for(name, returns, timeout=timeout))
+
+    def address(self, key, **options):
+        return self.node.actor_named(self._world.name, self._world.cls, key=key).using(message_id=key, **options)
+
+    async def ask(self, key, **options):
+        return await result_of(self.address(key, **options).ask(self._world.cls.run, key))
+
+
+async def result_of(value):
+    return await value if inspect.isawaitable(value) else value
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    with LocalCluster(1, directory=tmp_path_factory.mktemp("waits"), request_timeout=TIMEOUT) as cluster:
+        yield cluster["n1"]
+
+
+@pytest.fixture(params=["plain", "async"])
+def world(request, node):
+    return World(node, request.param == "async")
+
+
+@pytest.fixture
+def aworld(node):
+    return World(node, is_async=True)
+
+
+async def order(call):
+    try:
+        await call.step("hold")
+        approved = await call.wait_for("approval", timeout="3d")
+        await result_of(call.node.refuse_cancel())
+    except CallCancelled:
+        approved = False
+    await call.step("capture" if approved else "release")
+    return approved
+
+
+@pytest.mark.smoke
+def test_a_waiting_call_leaves_its_process_and_continues_after_a_signal(world):
+    world.start(order)
+    reply = world.submit()
+    world.wait_until_left()
+    assert world.address().signal("approval", True) == "stored"
+    assert reply.get() == "True"
+    assert (world.done, world.runs["ada"]) == (["hold", "capture"], 2)
+    assert world.address().signal("approval", True) == "too_late"
+    assert world.address().signal("approval", True, message_id="other") == "unknown"
+
+
+def test_a_cancel_lands_on_a_wait_even_after_other_signals(world):
+    world.start(order)
+    reply = world.submit()
+    world.wait_until_left()
+    assert world.address().signal("comment", "soon") == "stored"
+    assert world.address().cancel() == "requested"
+    assert reply.get() == "False"
+    assert world.done == ["hold", "release"]
+
+
+def test_a_signal_waits_for_a_message_behind_the_mailbox_and_does_not_begin_it(world):
+    world.start(order)
+    world.send()
+    world.wait_until_left()
+    second, third = (world.address().using(message_id=each) for each in ("second", "third"))
+    second.tell(world.cls.run, "second")
+    third.tell(world.cls.run, "third")
+    assert [each.signal("approval", True) for each in (second, third, third)] == ["stored"] * 3
+    assert second.cancel() == "removed"
+    assert second.signal("approval", True) == "too_late"
+    world.address().signal("approval", False)
+    eventually(lambda: len(world.done) == 4)
+    assert world.done == ["hold", "release", "hold", "capture"]
+
+
+def test_the_first_value_that_fits_counts_and_the_others_are_reported(world, caplog):
+    async def story(call):
+        amount = await call.wait_for("amount", int)
+        await call.step(f"pay {amount}")
+        return await call.wait_for("end")
+
+    world.start(story)
+    address = world.address()
+    reply = world.submit()
+    world.wait_until_left()
+    assert address.signal("amount", "much") == "stored"
+    eventually(lambda: "has dropped a value of the signal 'amount'" in caplog.text)
+    for value in ([1], 7, 8):
+        address.signal("amount", value)
+    eventually(lambda: world.done == ["pay 7"])
+    assert [address.signal("amount", value) for value in (7, 9)] == ["stored", "too_late"]
+    address.signal("end", True)
+    assert reply.get() == "True"
+    assert world.done == ["pay 7"]
+
+
+def test_a_call_waits_again_after_a_timeout_and_its_time_moves(world):
+    async def story(call):
+        began = call.node.now()
+        await call.sleep("pause", 0.05)
+        assert await call.wait_for("approval", timeout=0.05) is None
+        assert await call.wait_for("approval", timeout=timedelta(days=-1)) is None
+        waited = call.node.now() - began
+        await call.step("remind")
+        assert call.node.now() - began == waited
+        assert await call.wait_for("approval")
+        with pytest.raises(InvalidRequest, match="already got the signal 'approval'"):
+            await call.wait_for("approval")
+        return waited >= timedelta(seconds=0.1)
+
+    world.start(story)
+    reply = world.submit()
+    eventually(lambda: world.done == ["remind"])
+    world.address().signal("approval", True)
+    assert reply.get() == "True"
+
+
+def test_the_node_decides_between_a_signal_and_a_timeout_without_a_worker(world):
+    async def story(call):
+        return await call.wait_for("approval", timeout=3 if call.key == "late" else "1h")
+
+    world.start(story)
+    operator = world.node.actor_operator(world.name)
+    replies = {key: world.submit(key) for key in ("early", "late")}
+    for key in replies:
+        world.wait_until_left(key)
+    operator.pause()
+    assert world.address("early").signal("approval", True) == "stored"
+    threading.Event().wait(3)  # The timeout runs on the node's clock.
+    assert world.address("late").signal("approval", True) == "stored"
+    operator.resume()
+    assert {key: reply.get() for key, reply in replies.items()} == {"early": "True", "late": "None"}
+
+
+def test_a_caller_leaves_with_its_callee_and_its_timeout_still_expires(world):
+    async def story(call):
+        if call.key == "callee":
+            return await call.wait_for("go")
+        try:
+            return await call.ask("callee", **({"timeout": 4} if call.key == "hasty" else {}))
+        except DeadlineExceeded:
+            await call.step("give up")
+            return "late"
+
+    world.start(story)
+    patient, hasty = world.submit("patient"), world.submit("hasty")
+    world.wait_until_left("patient")
+    world.wait_until_left("hasty")
+    assert hasty.get() == "late"
+    world.address("callee").signal("go", True)
+    assert patient.get() == "True"
+    assert world.runs["patient"] == 2
+
+
+def test_a_cancelled_campaign_stops_its_batches(world):
+    async def story(call):
+        if call.key == "batch":
+            try:
+                await call.sleep("later", "1d")
+            except CallCancelled:
+                await call.step(f"stop after {await call.wait_for('reason', str)}")
+            return None
+        try:
+            await call.ask("batch")
+        except CallCancelled:
+            batch = call.address("batch")
+            answers = [await result_of(batch.cancel()), await result_of(batch.signal("reason", "a cancel"))]
+            await call.wait_for("end")
+            return " ".join(answers)
+
+    world.start(story)
+    reply = world.submit("campaign")
+    world.wait_until_left("campaign")
+    world.address("campaign").cancel()
+    eventually(lambda: world.done == ["stop after a cancel"])
+    world.address("campaign").signal("end", True)
+    assert reply.get() == "requested stored"
+
+
+def test_an_actor_signals_a_message_deep_in_a_mailbox(world):
+    async def story(call):
+        if call.key == "sender":
+            return await result_of(call.address("ada").signal("go", True, message_id="299"))
+        return await call.wait_for("go")
+
+    world.start(story)
+    for number in range(300):
+        world.address().using(message_id=str(number)).tell(world.cls.run, "ada")
+    assert world.submit("sender").get() == "stored"
+
+
+def test_a_named_actor_stays_and_its_timeout_does_not_count_the_wait(aworld):
+    async def story(call):
+        await call.sleep("longer than the timeout", 1.5)
+        return await call.wait_for("go")
+
+    aworld.start(story, each=None, timeout=1)
+    reply = aworld.submit()
+    eventually(lambda: aworld.address().signal("go", True) == "stored")
+    assert reply.get() == "True"
+    assert aworld.runs["ada"] == 1
+
+
+def test_a_call_that_waits_after_a_failure_is_not_stuck(world):
+    failures = [ConnectionError("the bank is down")]
+
+    def charge() -> None:
+        if failures:
+            raise failures.pop()
+
+    async def story(call):
+        await result_of(call.node.step("charge", charge))
+        await call.step("charged")
+        return await call.wait_for("go")
+
+    world.start(story, backoff=0.01)
+    world.send()
+    eventually(lambda: world.done == ["charged"])
+    eventually(lambda: world.status.stuck_keys == 0)
+    assert "the bank is down" in world.status.last_error
+
+
+def test_leaving_completes_no_wait_and_stopping_a_sleep_is_no_failure(aworld):
+    seen = []
+
+    async def story(call):
+        approval = asyncio.create_task(call.wait_for("approval"))
+        deadline = asyncio.create_task(call.sleep("deadline", "1d"))
+        done, _ = await asyncio.wait([approval, deadline], return_when=asyncio.FIRST_COMPLETED)
+        seen.append(approval in done and approval.result())
+        deadline.cancel()
+        await call.step("approved")
+        await call.sleep("cooling off", "1d")
+
+    aworld.start(story)
+    reply = aworld.submit()
+    aworld.wait_until_left()
+    assert seen == []
+    aworld.address().signal("approval", True)
+    eventually(lambda: aworld.done == ["approved"])
+    assert aworld.address().cancel() == "requested"
+    with pytest.raises(CallCancelled):
+        reply.get()
+    assert set(seen) == {True}
+
+
+def test_a_race_between_two_attempts_goes_to_the_earlier_outcome(aworld):
+    async def story(call):
+        tasks = [asyncio.create_task(call.wait_for(name, str)) for name in ("left", "right")]
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        return [each.result() for each in done]
+
+    aworld.start(story)
+    reply = aworld.submit()
+    aworld.wait_until_left()
+    operator = aworld.node.actor_operator(aworld.name)
+    operator.pause()
+    for name in ("right", "left"):
+        aworld.address().signal(name, name)
+    operator.resume()
+    assert reply.get() == "['right']"
+
+
+@pytest.mark.parametrize("worker", ["a task", "the method", "the method after a failed gather"])
+def test_a_coroutine_stays_while_a_branch_works_outside_its_waits(aworld, worker):
+    async def work(call):
+        await asyncio.sleep(0.5)
+        await call.step("request")
+
+    async def fail():
+        raise LookupError
+
+    async def story(call):
+        if worker == "a task":
+            task = asyncio.create_task(work(call))
+            return await call.wait_for("go") and not await task
+        waiting = asyncio.create_task(call.wait_for("go"))
+        with contextlib.suppress(LookupError):
+            await asyncio.gather(waiting, fail()) if "gather" in worker else None
+        await work(call)
+        return await waiting
+
+    aworld.start(story)
+    reply = aworld.submit()
+    eventually(lambda: aworld.done == ["request"])
+    assert aworld.runs["ada"] == 1
+    aworld.address().signal("go", True)
+    assert reply.get() == "True"
+
+
+def test_the_limit_of_waits_is_a_deliberate_error_that_leaves_room_for_the_undo(world, monkeypatch):
+    monkeypatch.setattr(strict_waits, "MAX_ASKS", 10)
+
+    async def story(call):
+        polls = undone = 0
+        with contextlib.suppress(TooManyWaits):
+            while True:
+                await call.sleep("poll", 0)
+                polls += 1
+        await call.wait_for("go")
+        with contextlib.suppress(TooManyWaits):
+            while True:
+                await call.sleep("undo", 0)
+                undone += 1
+        return polls, undone
+
+    world.start(story)
+    reply = world.submit()
+    world.wait_until_left()
+    world.address().signal("go", True)
+    assert reply.get() == "(10, 99)"
+
+
+def test_signals_beyond_their_limits_are_refused(aworld):
+    aworld.start(order)
+    address = aworld.send()
+    with pytest.raises(InvalidRequest, match="send a value such as True"):
+        address.signal("approval", None)
+    with pytest.raises(PayloadTooLarge, match="the limit is 65,536"):
+        address.signal("approval", "x" * 70_000)
+    with pytest.raises(InvalidRequest, match="signal has no message_id"):
+        aworld.node.actor_named(aworld.name, key="ada").signal("approval", True)
+    assert {address.signal(f"note {number}", "x" * 65_000) for number in range(16)} == {"stored"}
+    with pytest.raises(InvalidRequest, match="the limit is 1,048,576"):
+        address.signal("note", "x" * 65_000)
+
+
+def test_a_class_without_strict_is_told_what_it_lacks(world):
+    world.start(order, strict=False, finish=True, backoff="1h")
+    world.send()
+    eventually(lambda: f"wait_for needs the strict rules; register {world.name!r} with strict=True" in world.status.last_error)
+
+
+def test_a_wait_for_after_a_tell_warns(world, caplog):
+    async def story(call):
+        call.node.actor_named("manager").tell("please approve")
+        return await call.wait_for("approval")
+
+    world.start(story)
+    world.send()
+    world.wait_until_left()
+    assert f"{world.cls.__qualname__} waits for a signal after a tell or a task" in caplog.text
