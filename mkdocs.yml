@@ -112,6 +112,7 @@ nav:
           - Asks and steps in detail: reference/ask-details.md
           - Failed messages of actors: reference/letter-details.md
           - Strict classes: reference/strict.md
+          - Sleeps and signals in detail: reference/waits.md
           - Stored failures: reference/stored-failures.md
           - Cancelling a message: reference/cancelling.md
           - A long history in a database: reference/histories.md
