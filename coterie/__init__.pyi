@@ -100,6 +100,7 @@ from coterie.durable.call.rows import AsyncOwnRows as AsyncOwnRows
 from coterie.durable.call.rows import OwnRows as OwnRows
 from coterie.durable.caller.address import ActorAddress as ActorAddress
 from coterie.durable.caller.address import AsyncActorAddress as AsyncActorAddress
+from coterie.durable.caller.call_waits import CallWait as CallWait
 from coterie.durable.caller.followers import AsyncFollower as AsyncFollower
 from coterie.durable.caller.followers import Follower as Follower
 from coterie.durable.caller.rows import AsyncRowReader as AsyncRowReader

@@ -40,7 +40,7 @@ class Section(NamedTuple):
 MESSAGES = "Messages and replies"  # also gets each public name that no other section has
 SECTIONS = (
     Section("The node", "Cluster AsyncCluster ClusterSupervisor SupervisorRef Config"),
-    Section("Actors", "ClusterActor AsyncClusterActor ActorAddress AsyncActorAddress CancelOutcome SignalOutcome ActorRun"),
+    Section("Actors", "ClusterActor AsyncClusterActor ActorAddress AsyncActorAddress CancelOutcome SignalOutcome CallWait ActorRun"),
     Section("Rows", "Rows OwnRows AsyncOwnRows RowReader AsyncRowReader FollowedRow Follower AsyncFollower"),
     Section("Tasks and jobs", "Task TaskResult Run current_run"),
     Section("Maps", "maps.Map maps.View maps.Watch maps.Snapshot maps.Put maps.Deleted maps.Expired maps.Entry maps.AsyncMap"),

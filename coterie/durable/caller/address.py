@@ -23,6 +23,7 @@ from coterie.actors.tracing import TRACING
 from coterie.durable.actor import AsyncClusterActor
 from coterie.durable.call.rows import K, V
 from coterie.durable.caller import held
+from coterie.durable.caller.call_waits import CallWait, call_wait_of
 from coterie.durable.caller.followers import AsyncFollower, Follower
 from coterie.durable.caller.mailer import Call
 from coterie.durable.caller.rows import AsyncRowReader, RowReader
@@ -54,6 +55,7 @@ from coterie.state.durable.commands import (
 )
 from coterie.state.durable.key_queries import MAX_PAGE, decode_key, decode_key_page
 from coterie.state.durable.repairs import CancelMessage, CancelOutcome, SignalMessage, SignalOutcome
+from coterie.state.durable.wait_queries import OF_MESSAGE, WaitQuery, decode_waits
 from coterie.state.messages import StateRead, request
 from coterie.taskqueue.tasks import deferred
 
@@ -178,6 +180,17 @@ class _Address(Generic[M_contra, R_co, S_co]):
                     if not (refusal.text == unknown_actor(self.name) and is_declared(link, self.name)):
                         raise InvalidRequest(refusal.text)
                     found.append("unknown")
+
+    def _reading_waits(self, message_id: str | UUID | None, found: list[CallWait], block: bool) -> deferred.Steps:
+        """Add the waits of a message to a list. See `_read` for `block`."""
+        message_id = self._message_id if message_id is None else message_id
+        ticket = b"" if message_id is None else ticket_for("waiting_for", self.name, self.key, message_id)
+        link = first_call.within(self._timeout, self._link)
+        yield (read := _read(link, StateRead(OF_MESSAGE, pack(WaitQuery(self.name, self.key, ticket)), self._timeout), block))
+        page = decode_waits(read.get())
+        if page.refusal and not (page.refusal == unknown_actor(self.name) and is_declared(link, self.name)):
+            raise InvalidRequest(page.refusal)
+        found += map(call_wait_of, page.waits)
 
     def _position(self) -> StatePosition[Any]:
         return StatePosition(Party(self.name, self.key), partial(read_state, self._cls), self._timeout)
@@ -345,6 +358,23 @@ class ActorAddress(_Address[M_contra, R_co, S_co]):
         deferred.run(self._searching(self._signal_command(name, value, message_id), found))
         return SignalOutcome(found[0])
 
+    def waiting_for(self, *, message_id: str | UUID | None = None) -> list[CallWait]:
+        """Return the open sleeps and waits for signals of a message, oldest first.
+
+        The list is empty if the message is queued, works, or has ended. It is never stale, needs no running instance, and has at most
+        1,000 waits.
+
+        Args:
+            message_id: The id with which the message was sent. The default is that of `using`, or else the first message is meant.
+
+        Raises:
+            InvalidRequest: Nobody has registered the name.
+            NoQuorum, Overloaded, AccessDenied: Nothing was read. It needs the role `operate`.
+        """
+        found: list[CallWait] = []
+        deferred.run(self._reading_waits(message_id, found, block=True))
+        return found
+
     @overload
     def state(self: AddressOf[Never]) -> S_co: ...
     @overload
@@ -440,6 +470,12 @@ class AsyncActorAddress(_Address[M_contra, R_co, S_co]):
         found: list[str] = []
         await deferred.arun(self._searching(self._signal_command(name, value, message_id), found))
         return SignalOutcome(found[0])
+
+    async def waiting_for(self, *, message_id: str | UUID | None = None) -> list[CallWait]:
+        """Return what a message waits for. See `ActorAddress.waiting_for`."""
+        found: list[CallWait] = []
+        await deferred.arun(self._reading_waits(message_id, found, block=False))
+        return found
 
     @overload
     async def state(self: AddressOf[Never]) -> S_co: ...

@@ -31,7 +31,17 @@ from coterie.actors.commands.progress import CommandProgress
 from coterie.actors.errors import InvalidRequest, NoQuorum, Overloaded, late_error
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
-from coterie.state.durable import call_queries, history_queries, key_queries, letter_queries, news, path_queries, pending, row_queries
+from coterie.state.durable import (
+    call_queries,
+    history_queries,
+    key_queries,
+    letter_queries,
+    news,
+    path_queries,
+    pending,
+    row_queries,
+    wait_queries,
+)
 from coterie.state.durable.asks import Party
 from coterie.state.durable.cancels import cancels_for
 from coterie.state.durable.commands import MAX_MAIL, NEEDS_STRICT, GrantedKey, GrantPage, Number, Output, SentOutbox, Ticket, size_of
@@ -54,7 +64,15 @@ _WAITING_QUERIES: Final = ("mail", "outcomes", "answers", "grants", "orders")
 # Processes of 0.9.0, of 0.10.0 and of later versions read a journal with these queries.
 _JOURNAL_QUERIES: Final = ("journal", "journal_page", "journal_path")
 _OWN_QUERIES: Final = ("actor", *_JOURNAL_QUERIES, news.QUERY, history_queries.QUERY, *call_queries.QUERIES, *_WAITING_QUERIES)
-QUERIES: Final = (*_OWN_QUERIES, *key_queries.QUERIES, *letter_queries.QUERIES, *path_queries.QUERIES, *pending.QUERIES, row_queries.QUERY)
+QUERIES: Final = (
+    *_OWN_QUERIES,
+    *key_queries.QUERIES,
+    *letter_queries.QUERIES,
+    *path_queries.QUERIES,
+    *pending.QUERIES,
+    row_queries.QUERY,
+    *wait_queries.QUERIES,
+)
 MAX_WAITERS: Final = 65_536
 MAX_WARNINGS: Final = 1000  # A node logs at most this many different warnings about dropped tells.
 TICK: Final = 0.25  # At least this many seconds pass between two searches for reads whose deadline has passed.
@@ -204,6 +222,8 @@ class ActorReads:
             return letter_queries.answer(table, op, data)
         if op in path_queries.QUERIES:
             return path_queries.answer(table, op, data)
+        if op in wait_queries.QUERIES:
+            return wait_queries.answer(table, op, data)
         if op in pending.QUERIES:
             return pending.answer(table, op, data, self._ports.wall())
         (name,) = msgspec.msgpack.decode(data, type=tuple[str])
