@@ -23,6 +23,13 @@ class Loop(asyncio.AbstractEventLoop):
     def __init__(self, thread: Thread) -> None:
         self._thread = thread
         self._tasks: dict[asyncio.Task, Context] = {}
+        self._factory: Any = None
+
+    def get_task_factory(self) -> Any:
+        return self._factory
+
+    def set_task_factory(self, factory: Any) -> None:
+        self._factory = factory
 
     def start(self, coroutine: Coroutine) -> None:
         """Run a coroutine whose error fails the run."""
@@ -30,7 +37,7 @@ class Loop(asyncio.AbstractEventLoop):
 
     def create_task(self, coro: Any, *, name: str | None = None, context: Context | None = None) -> asyncio.Task:
         context = copy_context() if context is None else context
-        task = asyncio.Task(coro, loop=self, context=context)
+        task = asyncio.Task(coro, loop=self, context=context) if self._factory is None else self._factory(self, coro, context=context)
         self._tasks[task] = context
         task.add_done_callback(self._tasks.pop)
         return task

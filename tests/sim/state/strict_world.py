@@ -23,7 +23,7 @@ from unittest import mock
 
 from coterie.actors.errors import DeadlineExceeded, GaveUp
 from coterie.durable.definition import CallOptions
-from coterie.durable.turns.strict import waits
+from coterie.durable.turns.strict import idling, waits
 from coterie.proto.formats import FORMAT_14
 from coterie.state.durable.commands import Checkpoint, KeyCommit
 from tests.sim.state.finish_actors import AsyncTrader, BlockingTrader, OldAsyncTrader, OldBlockingTrader, Refused
@@ -175,7 +175,8 @@ class StrictWorld(RefundWorld):
 
     def run(self) -> None:
         stays = not self._has_long_pauses and self.kernel.chance(0.4)
-        with mock.patch.object(waits, "STAY", waits.STAY if stays else SHORT_STAY):
+        stay = waits.STAY if stays else SHORT_STAY
+        with mock.patch.object(waits, "STAY", stay), mock.patch.object(idling, "STAY", stay):
             super().run()
 
     def _heal(self) -> None:
