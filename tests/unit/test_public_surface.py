@@ -336,6 +336,68 @@ def test_pyright_checks_the_arguments_of_steps(tmp_path: Path) -> None:
     assert errors == WRONG_STEPS, report
 
 
+WAITS = """
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from typing import Any, Literal, assert_type
+
+from coterie import AsyncCluster, AsyncClusterActor, CallWait, CancelOutcome, Cluster, ClusterActor, SignalOutcome
+from coterie.testing import LocalActor, LocalActors
+
+@dataclass
+class Decision:
+    approved: bool
+
+class Plain(ClusterActor[int]):
+    def run(self, limit: float | None) -> None:
+        assert_type(self.node.sleep("a", timedelta(days=1)), None)
+        assert_type(self.node.wait_for("b", bool, timeout="3d"), bool | None)
+        assert_type(self.node.wait_for("c", Decision, timeout=None), Decision)
+        assert_type(self.node.wait_for("d", list[Decision], timeout=limit), list[Decision] | None)
+        self.node.wait_for("e", Decision | int, timeout=None)
+        self.node.wait_for("f", Literal["yes", "no"], timeout="3d")
+        print(self.node.wait_for("g", Decision, timeout="3d").approved)  # wrong
+        self.node.wait_for("h", bool)  # wrong
+        self.node.sleep("1h")  # wrong
+        assert_type(self.node.actor_named("plain", Plain, key=1).signal("b", True, message_id="run"), SignalOutcome)
+        assert_type(self.node.actor_named("plain", Plain, key=1).cancel(message_id="run"), CancelOutcome)
+
+class Async(AsyncClusterActor[int]):
+    async def run(self) -> None:
+        assert_type(await self.node.sleep("a", "1h"), None)
+        assert_type(await self.node.wait_for("b", bool, timeout="3d"), bool | None)
+        assert_type(await self.node.wait_for("c", Decision, timeout=None), Decision)
+        self.node.sleep("d", "1h")  # wrong
+        assert_type(await self.node.actor_named("plain", Plain, key=1).signal("b", True, message_id="run"), SignalOutcome)
+
+async def outside(cluster: Cluster, other: AsyncCluster, actors: LocalActors, alone: LocalActor[Any]) -> None:
+    order = cluster.actor_named("plain", Plain, key=1)
+    assert_type(order.signal("c", Decision(True), message_id="run"), SignalOutcome)
+    assert_type(order.waiting_for()[0].until, datetime | None)
+    order.signal("b", message_id="run")  # wrong
+    assert_type(await other.actor_named("plain", Plain, key=1).signal("b", True, message_id="run"), SignalOutcome)
+    assert_type(actors.actor_named("plain", Plain, key=1).signal("b", True, message_id="run"), SignalOutcome)
+    assert_type(alone.signal("b", True), SignalOutcome)
+    assert_type(alone.waiting_for(), list[CallWait])
+"""
+WRONG_WAITS = {number for number, line in enumerate(WAITS.splitlines(), 1) if line.endswith("# wrong")}
+
+
+@pytest.mark.long
+def test_strict_mypy_infers_the_types_of_signals(tmp_path: Path) -> None:
+    report = check("mypy", tmp_path, "--strict", "--follow-imports=silent", text=WAITS)
+    assert set(map(int, re.findall(r"program\.py:(\d+): error", report))) == WRONG_WAITS, report
+
+
+@pytest.mark.long
+def test_pyright_infers_the_types_of_signals(tmp_path: Path) -> None:
+    if shutil.which("node") is None:
+        pytest.skip("pyright needs Node.js")
+    report = json.loads(check("pyright", tmp_path, "--outputjson", "--pythonpath", sys.executable, text=WAITS))
+    errors = {found["range"]["start"]["line"] + 1 for found in report["generalDiagnostics"] if found["severity"] == "error"}
+    assert errors == WRONG_WAITS, report
+
+
 ROWS = """
 from typing import assert_type
 

@@ -15,11 +15,13 @@ from coterie.actors.errors import InvalidRequest
 from coterie.actors.runtime.durations import Duration, seconds
 from coterie.durable.actor import S, StatefulActor
 from coterie.durable.call.rows import K, V
+from coterie.durable.caller.call_waits import CallWait
 from coterie.durable.caller.rows import RowReader
 from coterie.durable.definition import ActorClass, CallOptions
 from coterie.durable.encoding.methods import encode_content, read_call
 from coterie.durable.encoding.names import check_key
 from coterie.durable.encoding.outputs import mail_of
+from coterie.durable.encoding.signals import encode_signal
 from coterie.durable.encoding.state import encode_given
 from coterie.durable.hints import Awaited, Key, P, T
 from coterie.durable.rows import Rows
@@ -33,7 +35,7 @@ from coterie.sdk.calls.loop import EventLoop
 from coterie.state.durable.asks import Party
 from coterie.state.durable.cancels import mailbox_of
 from coterie.state.durable.commands import Output, cron_in
-from coterie.state.durable.repairs import CancelMessage, CancelOutcome, id_of_message
+from coterie.state.durable.repairs import CancelMessage, CancelOutcome, SignalMessage, SignalOutcome, id_of_message
 from coterie.state.durable.timers import Timer
 
 
@@ -76,6 +78,8 @@ class LocalActor(Generic[S]):
     Messages, replies and the state pass through JSON, as in a cluster. An error undoes its call, and reaches the test unchanged. So does
     the error of a tell that would become a dead letter. The constructor calls `on_start`, and the end of a `with` block calls `on_stop`.
     Plain methods run in the caller's thread, and coroutines on an event loop of this object. So a test awaits nothing.
+
+    A call that sleeps or waits for a signal leaves, and runs again after `advance` or `signal`. A `tell` then returns.
 
     Args:
         state: The stored state, as a value or as the plain JSON of an earlier version. None: there is none.
@@ -124,7 +128,7 @@ class LocalActor(Generic[S]):
             store_given(self._node, self._party, cls, rows)
         self.broadcasts = self._node.broadcasts
         self._runner = LocalRunner(self._node, self._party, self._definition, self._show)
-        # This field counts the unhandled messages. Between the test's calls, these are a stuck message and the messages behind it.
+        # This field counts the unhandled messages. Between the test's calls, these are a stuck or waiting message, and those behind it.
         self._unhandled = 0
         self._outer = Context()  # This context holds the test's context variables as of the latest call.
         # The actor's context has inherited these variables from the test. Each token can remove its variable from that context again.
@@ -173,9 +177,16 @@ class LocalActor(Generic[S]):
     def ask(self, /, message: object) -> Any: ...
 
     def ask(self, /, *args: Any, **kwargs: Any) -> Any:
-        """Handle a message or call a method, and return the reply."""
+        """Handle a message or call a method, and return the reply.
+
+        Raises:
+            DeadlineExceeded: This message or an earlier one sleeps, or waits for a signal. The message keeps its place.
+        """
         self._post(read_call(args, kwargs, ())[0], "", asks=True)
-        return self._handle()
+        reply = self._handle()
+        if self._unhandled:
+            raise self._node.still_waits(self._party, "use tell and then signal or advance, or get the reply from submit of LocalActors")
+        return reply
 
     @overload
     def tell(self, method: Callable[Concatenate[Any, P], object], /, *args: P.args, **kwargs: P.kwargs) -> None: ...
@@ -189,14 +200,15 @@ class LocalActor(Generic[S]):
         self._handle()
 
     def advance(self, duration: Duration) -> None:
-        """Let time pass for timers and `give_up_after`, and handle what is due."""
+        """Let time pass for timers and waits, and handle what is due, in order."""
         end = self._node.after(seconds(duration))
         deadline = self._try_to_catch_up()
         while True:
             stop = min(end, deadline or end)
-            for _ in self._node.advance_to(stop):
-                self._unhandled += 1
-                if deadline is None and (deadline := self._try_to_catch_up()) is not None:
+            for _, timer in self._node.advance_to(stop):
+                self._unhandled += bool(timer)
+                # A timer's message queues behind a stuck message. But the end of a wait may let another branch of that message continue.
+                if (deadline is None or not timer) and (deadline := self._try_to_catch_up()) is not None:
                     break
             else:
                 if deadline != stop:
@@ -216,22 +228,47 @@ class LocalActor(Generic[S]):
         return None
 
     def cancel(self, number: int = 1) -> CancelOutcome:
-        """Cancel the stuck message, or one behind it, and handle all that can then run.
+        """Cancel the first message, or one behind it, and handle all that can then run.
 
         Args:
             number: Its place among the waiting messages, from 1. The outcome is "unknown" if fewer wait.
         """
-        if type(number) is not int or number < 1:
-            raise InvalidRequest(f"cancel has got {number!r:.80}; pass the place of a waiting message, from 1")
+        message = self._id_of("cancel", number)
         if not self._definition.options.finish:
             raise InvalidRequest("only a class with finish=True can cancel messages; pass that option to LocalActor")
-        waiting = [each.message for _, each in mailbox_of(self._node.table, self._party) if each.message.data is not None]
-        if number > len(waiting):
+        if not message:
             return CancelOutcome.UNKNOWN
-        outcome, is_freed = self._runner.cancel(CancelMessage(*self._party, message=id_of_message(waiting[number - 1])))
-        if is_freed:
+        outcome = self._node.cancel(CancelMessage(*self._party, message=message))
+        if self._runner.follow_cancel():
             self._catch_up()
         return outcome
+
+    def signal(self, name: str, value: object, *, number: int = 1) -> SignalOutcome:
+        """Signal the first message, or one behind it, and handle all that can then run.
+
+        Args:
+            number: As in `cancel`.
+
+        Raises:
+            UndecodablePayload: The call has dropped the value, since it doesn't fit the type. The call goes on waiting.
+        """
+        encoded = encode_signal(name, value)
+        if not (message := self._id_of("signal", number)):
+            return SignalOutcome.UNKNOWN
+        outcome = self._node.signal(SignalMessage(*self._party, name, *encoded, message=message))
+        self._catch_up()
+        return outcome
+
+    def waiting_for(self) -> list[CallWait]:
+        """Return the open sleeps and waits for signals of the first message."""
+        return self._node.waits_of(self._party)
+
+    def _id_of(self, verb: str, number: int) -> str:
+        """Return the id of the message at a place in the mailbox, or "" if fewer wait."""
+        if type(number) is not int or number < 1:
+            raise InvalidRequest(f"{verb} has got {number!r:.80}; pass the place of a waiting message, from 1")
+        waiting = [each.message for _, each in mailbox_of(self._node.table, self._party) if each.message.data is not None]
+        return id_of_message(waiting[number - 1]) if number <= len(waiting) else ""
 
     def cancel_after(self, point: str | int) -> AbstractContextManager[None]:
         """Cancel a message of the `with` block, after a step with this name or number.
@@ -250,7 +287,7 @@ class LocalActor(Generic[S]):
     def deploy(self, cls: type[StatefulActor[Any]], *, finish: bool | None = None, strict: bool | None = None) -> None:
         """Stop the actor, and start the next version of its class on the stored state.
 
-        A stuck message keeps its place and its outcomes. It continues with `advance(0)`, or before the next message.
+        A stuck or waiting message keeps its place and its outcomes. It continues with `advance(0)`, or before the next message.
 
         Args:
             finish, strict: None keeps the option as it is.
@@ -314,9 +351,9 @@ class LocalActor(Generic[S]):
         return self._catch_up()
 
     def _catch_up(self) -> object:
-        """Handle all messages, and return the result of the last one."""
+        """Handle all messages that can run, and return the result of the last one."""
         result = None
-        while self._unhandled:
+        while self._unhandled and not self._node.is_away(self._party):
             if self._runner.needs_operator and self._runner.stuck is not None:
                 raise self._runner.stuck
             self._unhandled -= 1
@@ -324,11 +361,6 @@ class LocalActor(Generic[S]):
             if (message := self._runner.take(self._node.entry)) is not None:
                 result = self._run(partial(self._runner.work_for, message))
         return result
-
-    def _handle_first(self) -> object:
-        message = self._runner.take(self._node.entry)
-        assert message is not None
-        return self._run(partial(self._runner.work_for, message))
 
     def _run(self, prepare: Callable[[], Work]) -> object:
         """Make a call, and commit it. Returns its reply, or else its result."""
@@ -347,8 +379,9 @@ class LocalActor(Generic[S]):
                 raise
         if self._runner.must_repeat:
             self._runner.hand_over()
+            self._unhandled += 1
             self._restart(self._runner.stored)
-            return self._handle_first()
+            return None  # `_catch_up` runs the message again.
         self._runner.commit(effects)
         if effects.deletes:
             self._restart(None)

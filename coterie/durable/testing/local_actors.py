@@ -17,16 +17,18 @@ from coterie.actors.messages import Publish, RegisterHandler, StartAt
 from coterie.actors.messages.fields import Unfit
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.durations import Duration, seconds
-from coterie.actors.runtime.futures import refused, succeeded
+from coterie.actors.runtime.futures import refused, succeeded, then
 from coterie.durable.actor import StatefulActor
 from coterie.durable.call.rows import K, V
 from coterie.durable.caller.address import ActorAddress
+from coterie.durable.caller.call_waits import CallWait
 from coterie.durable.caller.followers import Follower
 from coterie.durable.caller.rows import RowReader
 from coterie.durable.definition import ActorClass, Offer, read_state
 from coterie.durable.encoding.failures import error_of
 from coterie.durable.encoding.names import check_actor_name
 from coterie.durable.encoding.outputs import mail_of, outputs_of
+from coterie.durable.encoding.signals import ticket_for
 from coterie.durable.hints import Awaited, Keeps, Key, M, M_contra, R_co, Receives, S, S_co, T
 from coterie.durable.rows import Rows
 from coterie.durable.testing.local_node import RULES
@@ -38,7 +40,7 @@ from coterie.sdk.calls.actor_call import CURRENT_CALL
 from coterie.sdk.calls.loop import EventLoop
 from coterie.state.durable.asks import Party
 from coterie.state.durable.commands import Mail, Output, decode_outcomes
-from coterie.state.durable.repairs import CancelMessage, CancelOutcome
+from coterie.state.durable.repairs import CancelMessage, CancelOutcome, SignalOutcome
 from coterie.state.tables import number_key, pack
 
 if TYPE_CHECKING:
@@ -71,6 +73,9 @@ class LocalActors:
 
     Only a class with `strict=True` or `finish=True` retries, at once. After ten attempts, its message keeps its place, and the test gets
     the error. An `ask` then raises `DeadlineExceeded`. The actor's next message, or `advance`, begins further attempts.
+
+    A call that sleeps, waits for a signal, or asks such a call leaves, and runs again after `advance` or `signal`. A `tell` then returns,
+    and an `ask` raises `DeadlineExceeded`. The future of `submit` gets the reply once the call has ended.
 
     Args:
         cluster: Registers the classes that have its `@cluster.actor`, with their options. The cluster doesn't start.
@@ -154,8 +159,8 @@ class LocalActors:
     ) -> None:
         """Replace a registered class by its next version, which keeps the other options.
 
-        The old instances stop. A stuck message keeps its place and its outcomes. It continues with `advance(0)`, or before the actor's
-        next message.
+        The old instances stop. A stuck or waiting message keeps its place and its outcomes. It continues with `advance(0)`, or before
+        the actor's next message.
 
         Args:
             finish, strict: None keeps the option as it is.
@@ -217,7 +222,7 @@ class LocalActors:
         self._do(send)
 
     def advance(self, duration: Duration) -> None:
-        """Let time pass for timers and `give_up_after`, and handle what is due, in order."""
+        """Let time pass for timers and waits, and handle what is due, in order."""
         self._do(partial(self._scheduler.advance, seconds(duration)))
 
     def repeat_after(self, point: str | int | Callable[..., object]) -> AbstractContextManager[None]:
@@ -306,6 +311,20 @@ class LocalActors:
         return result
 
 
+class _Reply(LightFuture[T]):
+    """The future of an ask. Only the test can resolve it, so `get` never blocks."""
+
+    def __init__(self, source: LightFuture[T], explain: Callable[[], BaseException]) -> None:
+        super().__init__()
+        self._explain = explain
+        source.pass_to(self)
+
+    def get(self, *, timeout: float | None = None) -> T:
+        if not self.done:
+            raise self._explain()
+        return super().get()
+
+
 class _LocalAddress(ActorAddress[M_contra, R_co, S_co]):
     def __init__(self, actors: LocalActors, name: str | int | UUID, cls: type | None, key: Key | None) -> None:
         super().__init__(no_node, name, cls, 1.0, key)
@@ -314,12 +333,27 @@ class _LocalAddress(ActorAddress[M_contra, R_co, S_co]):
     def _begin(self, content: object, asks: bool, timeout: Any = None, message_id: object = None) -> LightFuture[Output]:
         mail = mail_of(self.name, content, self._message_id if message_id is None else message_id, self._cls, self.key)
         outcomes = self._actors._do(partial(self._post, mail._replace(asks=asks)))
-        if outcomes.error is not None:
-            return refused(outcomes.error)
-        (outcome,) = decode_outcomes(outcomes.get(timeout=0)).values()
-        if asks and outcome is None:
-            return refused(AlreadyApplied(f"the actor {self.name!r} has handled a tell with this message_id, so there is no reply"))
-        return refused(error_of(self.name, outcome)) if asks and outcome and outcome.kind == "error" else succeeded(outcome)
+        return _Reply(then(outcomes, self._reply_in), self._still_waits) if asks else succeeded()
+
+    def _reply_in(self, outcomes: bytes) -> Output:
+        (outcome,) = decode_outcomes(outcomes).values()
+        if outcome is None:
+            raise AlreadyApplied(f"the actor {self.name!r} has handled a tell with this message_id, so there is no reply")
+        if outcome.kind == "error":
+            raise error_of(self.name, outcome)
+        return outcome
+
+    def _still_waits(self) -> BaseException:
+        advice = "send the message with tell or submit, and call signal or advance before you read its reply"
+        error: BaseException = self._actors._do(partial(self._actors._node.still_waits, Party(self.name, self.key), advice))
+        return error
+
+    def ask(self, /, *args: Any, **kwargs: Any) -> Any:
+        reply = super().ask(*args, **kwargs)
+        return _Reply(reply, self._still_waits) if isinstance(reply, LightFuture) else reply
+
+    def submit(self, /, *args: Any, **kwargs: Any) -> Any:
+        return _Reply(super().submit(*args, **kwargs), self._still_waits)
 
     async def _post(self, mail: Mail) -> LightFuture[bytes]:
         scheduler = self._actors._scheduler
@@ -329,8 +363,8 @@ class _LocalAddress(ActorAddress[M_contra, R_co, S_co]):
         scheduler.expect(self.name, self.key)
         outcomes = node.read("outcomes", pack(([ticket], 1)))
         await scheduler.settle()
-        if mail.asks and not outcomes.done:
-            party = Party(self.name, self.key)
+        party = Party(self.name, self.key)
+        if mail.asks and not outcomes.done and party in scheduler.stuck:
             # The test gets only the ask's timeout, since the ask may wait for several stuck callees, each with an error of its own.
             scheduler.forget_stuck_errors()
             return refused(too_late(party, scheduler.stuck[party]))
@@ -340,6 +374,16 @@ class _LocalAddress(ActorAddress[M_contra, R_co, S_co]):
         command = CancelMessage(self.name, self.key, self._ticket_to_cancel(message_id))
         outcome: CancelOutcome = self._actors._do(partial(self._actors._scheduler.cancel, command))
         return outcome
+
+    def signal(self, name: str, value: object, *, message_id: str | UUID | None = None) -> SignalOutcome:
+        outcome: SignalOutcome = self._actors._do(partial(self._actors._scheduler.signal, self._signal_command(name, value, message_id)))
+        return outcome
+
+    def waiting_for(self, *, message_id: str | UUID | None = None) -> list[CallWait]:
+        message_id = self._message_id if message_id is None else message_id
+        ticket = b"" if message_id is None else ticket_for("waiting_for", self.name, self.key, message_id)
+        waits: list[CallWait] = self._actors._do(partial(self._actors._node.waits_of, Party(self.name, self.key), ticket))
+        return waits
 
     def _read(self, op: str, data: bytes) -> LightFuture[bytes]:
         return succeeded(self._actors._do(lambda: self._actors._node.read(op, data).get(timeout=0)))

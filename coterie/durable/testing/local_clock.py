@@ -68,6 +68,16 @@ class LocalClock:
         self._ringing = origin
         self._ringing_due = max(due, self.now)
 
+    def begin_wake(self) -> None:
+        """Note that a sleep or a timeout ends."""
+        self._step_began = _wall()
+        self._ringing = None
+
+    @property
+    def shift(self) -> int:
+        """The milliseconds by which the time that actors see is ahead of `now`."""
+        return self._shift
+
     def time_of(self, message: Message | None) -> int:
         self._is_read = True
         if message is None:

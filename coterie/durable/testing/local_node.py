@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import itertools
+import math
 import sys
 from collections import Counter, deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from datetime import timedelta
 from fnmatch import fnmatchcase
 from types import SimpleNamespace
 from typing import Any, Final, TypeVar
 
 from coterie.actors.commands.progress import CommandProgress
-from coterie.actors.errors import InvalidRequest
+from coterie.actors.errors import DeadlineExceeded, InvalidRequest
 from coterie.actors.runtime import LightFuture
+from coterie.durable.caller.call_waits import CallWait, call_wait_of
 from coterie.durable.caller.mailer import over_budget
 from coterie.durable.running.tenure import LOG
 from coterie.durable.testing.local_clock import LocalClock, Origin
@@ -26,9 +30,10 @@ from coterie.state.durable.asks import Party
 from coterie.state.durable.key_queries import decode_key
 from coterie.state.durable.node import ActorReads
 from coterie.state.durable.receipts import MAX_STEP
-from coterie.state.durable.repairs import CancelMessage, CancelOutcome, RingTimers
+from coterie.state.durable.repairs import CancelMessage, CancelOutcome, RingTimers, SignalMessage, SignalOutcome
 from coterie.state.durable.schedule import Schedule
 from coterie.state.durable.timers import Due, due_key, timer_key
+from coterie.state.durable.wait_queries import OF_MESSAGE, WaitQuery, decode_waits
 from coterie.state.limits import SetLimits
 from coterie.state.messages import DeliveryRules
 from coterie.state.positions import PREFIX
@@ -79,6 +84,7 @@ class LocalNode:
         # This dict says how each timer depends on the wall clock, by (actor, key, timer name).
         self.origins: dict[tuple[str, str, str], Origin] = {}
         # These ranks order the timers that are due together. The dict's keys are (actor, key, timer name).
+        # The waits of a call have the name "".
         self.ranks: dict[tuple[str, str, str], int] = {}
         self.numbers = itertools.count(1)
         self.tokens: dict[str, int] = {}  # This dict holds the fencing token of each actor's lock, by the actor's name.
@@ -90,6 +96,11 @@ class LocalNode:
         # This counter holds the number of each class's latest grant. A grant allows a process to run one key.
         self._granted: Counter[str] = Counter()
         self._grants: dict[Party, actors.GrantedKey] = {}  # These keys have been granted to the process, but their turns have not begun.
+        # The calls of these actors have left to wait. Each returns with its next outcome, or when `passed` reaches its value.
+        self.away: dict[Party, float] = {}
+        self.on_return: Callable[[Party], object] = lambda party: None  # An outcome has ended the absence of this actor's call.
+        self._pass_on_outcome = self.table.journals.on_outcome
+        self.table.journals.on_outcome = self._take_outcome
 
     def _wall(self) -> float:
         # This time lies just after the time that `apply` gives to commands, so that no rounding delays a `give_up_after`.
@@ -198,17 +209,28 @@ class LocalNode:
 
     def cancel(self, command: CancelMessage) -> CancelOutcome:
         """Raises InvalidRequest."""
+        outcome = CancelOutcome(self._search(command))
+        self.reread_grant(Party(command.actor, command.key))
+        return outcome
+
+    def signal(self, command: SignalMessage) -> SignalOutcome:
+        """Raises InvalidRequest."""
+        self.clock.begin_message()
+        self.entry += 1
+        return SignalOutcome(self._search(command))
+
+    def _search(self, command: CancelMessage | SignalMessage) -> str:
         while True:
             step = self.do(command)
             assert isinstance(step, commands.Stepped)
             if step.next is None:
-                break
+                return step.text
             command = command._replace(after=int(step.next))
-        name = command.actor
-        # A grant that was read earlier may still contain the cancelled message, so the grant is read again.
-        if (granted := self._grants.get(party := Party(name, command.key))) is not None:
-            self._grants[party] = next(self.table.keyed[name].granted_keys(actors.KEYS + name, granted.grant - 1))
-        return CancelOutcome(step.text)
+
+    def reread_grant(self, party: Party) -> None:
+        """Call this after a cancel, since a grant may still contain the cancelled message."""
+        if (granted := self._grants.get(party)) is not None:
+            self._grants[party] = next(self.table.keyed[party.actor].granted_keys(actors.KEYS + party.actor, granted.grant - 1))
 
     def subscribers(self, topic: str) -> list[str]:
         return [name for name, pattern in self._topics.items() if fnmatchcase(topic, pattern)]
@@ -226,14 +248,60 @@ class LocalNode:
         mail, more = self.table.mail(name, self.table[name].handled)
         return pack(actors.Page(sorted([*mail, *self.records[name]])[: len(mail) if more else None]))
 
+    # -- calls that wait --------------------------------------------------------------------------------------------------------
+
+    def leave(self, party: Party, waiting: actors.Got, seconds: float) -> None:
+        """Keep a call away until it gets an outcome, or for so long."""
+        self.ranks[*party, ""] = next(self.numbers)
+        if not self.table.journals.has_outcome(party, waiting):
+            self.away[party] = self.deadline_in(seconds)
+
+    def is_away(self, party: Party) -> bool:
+        if self.away.get(party, math.inf) <= self.passed:
+            del self.away[party]
+        return party in self.away
+
+    def _take_outcome(self, party: Party, entry_id: bytes) -> None:
+        self._pass_on_outcome(party, entry_id)
+        if self.away.pop(party, None) is not None:
+            self.on_return(party)
+
+    def finish_searches(self, name: str) -> None:
+        """Complete an actor's signals and cancels, which take steps in a long mailbox."""
+        soon = self.table.timers[name].due.items(high=time_key(self.clock.now + 2))
+        if searches := [due for _, due in soon if due.wait and self.table.waits[name][due.wait].target is not None]:
+            for due in searches:
+                self._fire(name, due)
+            self.finish_searches(name)
+
+    def waits_of(self, party: Party, ticket: bytes = b"") -> list[CallWait]:
+        """Return the open waits of a message, by default the first. Raises InvalidRequest."""
+        page = decode_waits(self.query(OF_MESSAGE, *WaitQuery(*party, ticket)))
+        if page.refusal:
+            raise InvalidRequest(page.refusal)
+        shift = timedelta(milliseconds=self.clock.shift)
+        return [replace(each, since=each.since + shift, until=each.until and each.until + shift) for each in map(call_wait_of, page.waits)]
+
+    def still_waits(self, party: Party, advice: str) -> DeadlineExceeded:
+        """Return the error of an ask that is held up by a call that has left."""
+        waits = [f"the {'sleep' if each.kind == 'sleep' else 'signal'} {each.name!r}" for each in self.waits_of(party)]
+        return DeadlineExceeded(f"the actor {party} has not answered, since it waits for {', '.join(waits) or 'another actor'}; {advice}")
+
     # -- time -------------------------------------------------------------------------------------------------------------------
 
     def after(self, seconds: float) -> int:
         """Return the value that `passed` will have so much later."""
         return self.passed + round(seconds * 1e9)
 
+    def deadline_in(self, seconds: float) -> float:
+        """Like `after`, but round up to a whole number of milliseconds, at least one."""
+        return seconds if seconds == math.inf else self.passed + max(1, math.ceil(round(seconds * 1000, 1))) * 1_000_000
+
     def advance_to(self, end: int) -> Iterator[tuple[Party, str]]:
-        """Fire each due timer, and yield its actor and its name. Handle its message then."""
+        """Fire each due timer, and yield its actor and its name. Handle its message then.
+
+        The end of a sleep or a `wait_for` has the name "", and sends no message.
+        """
         yield from self._fire_until(end)
         while missed := sorted(filter(None, (self._just_missed(*each) for each, origin in self.origins.items() if origin.slack))):
             for due, rank, party, name in missed:
@@ -265,16 +333,24 @@ class LocalNode:
         while (moment := self._schedule.find_next()) <= self._moment(end):
             self._move_to(max(self.passed, (moment - self.clock.began) * 1_000_000))
             filed = [(name, due) for name, timers in self.table.timers.items() for _, due in timers.due.items(high=time_key(moment + 1))]
-            for name, due in sorted(filed, key=lambda each: self.ranks[each[0], each[1].key, each[1].name]):
+            for name, due in sorted(filed, key=lambda each: self.ranks.get((each[0], each[1].key, each[1].name), 0)):
                 # The timer is checked again, since an earlier timer may have cancelled it.
-                if self.table.timers[name].due.get(due_key(due)):
+                if not self.table.timers[name].due.get(due_key(due)):
+                    continue
+                if due.wait:
+                    self.entry += 1
+                    self.clock.begin_wake()
+                else:
                     self._begin_ring(Party(name, due.key), due.name)
-                    self._schedule.chosen = name, due
-                    self.apply(*FIRE_TIMERS)
-                    # A timer without a `seq` has sent no message, because it was postponed.
-                    if self.table.timers[name].rows[timer_key(due.key, due.name)].seq:
-                        yield Party(name, due.key), due.name
+                self._fire(name, due)
+                # A timer without a `seq` has sent no message, because it was postponed.
+                if due.wait or self.table.timers[name].rows[timer_key(due.key, due.name)].seq:
+                    yield Party(name, due.key), due.name
         self._move_to(end)
+
+    def _fire(self, name: str, due: Due) -> None:
+        self._schedule.chosen = name, due
+        self.apply(*FIRE_TIMERS)
 
     def _moment(self, passed: int) -> int:
         # One microsecond is added, because three advances by a third of a second fall just short of a second.

@@ -19,20 +19,22 @@ from typing import Any, Final, NamedTuple, Never, TypeVar
 
 import msgpack
 
-from coterie.actors.errors import CoterieError, InvalidRequest, PathChanged
+from coterie.actors.errors import CoterieError, InvalidRequest, PathChanged, UndecodablePayload
 from coterie.actors.handler import Record
 from coterie.actors.messages import Applied, Publish, PublishMany
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.futures import succeeded
+from coterie.durable.call.branches import CallBranches
 from coterie.durable.call.call import LEAD_PASSES, ActorCall, WaitControls
 from coterie.durable.call.call_rows import CallRows, StoredRows
 from coterie.durable.definition import ActorClass
 from coterie.durable.encoding.failures import reply_for
 from coterie.durable.encoding.outputs import Sent, outputs_of
 from coterie.durable.running.instance import Instance, Work
+from coterie.durable.testing.leaving import Absence, LocalKeyTurn, LocalNamedTurn, seems_to_await_tasks
 from coterie.durable.testing.local_node import NAME, RULES, LocalNode, without_margin
 from coterie.durable.testing.pacer import MAX_ATTEMPTS, Pacer
-from coterie.durable.turns.asks import Answers, Asked, AttemptEnded, Beginning, StepResult
+from coterie.durable.turns.asks import Answers, Asked, AttemptEnded, Beginning, BranchWork, NodeWaitStart, StepResult
 from coterie.durable.turns.commits import BATCH_TIME
 from coterie.durable.turns.key_turn import KeyTurn, RowRead
 from coterie.durable.turns.named_turn import NamedTurn
@@ -44,9 +46,9 @@ from coterie.proto.record_batch import visible
 from coterie.sdk.holder import HolderPorts
 from coterie.state.durable.asks import Party
 from coterie.state.durable.cancels import cancels_for
-from coterie.state.durable.commands import KEYS, MAILBOX, UNTIL_RETRY, Identity, Message, Output, RowChanges, Shelf, decode_actor
+from coterie.state.durable.commands import KEYS, MAILBOX, UNTIL_RETRY, Identity, Message, Output, RowChanges, Shelf, Target, decode_actor
 from coterie.state.durable.key_queries import needs_retry
-from coterie.state.durable.repairs import CancelMessage, CancelOutcome, RetryActor, id_of_message
+from coterie.state.durable.repairs import CancelMessage, RetryActor, id_of_message
 from coterie.state.durable.row_queries import RowRange
 from coterie.state.durable.tombstones import removed_at
 from coterie.state.messages import FetchMessages, StateRead
@@ -79,7 +81,8 @@ class LocalRunner:
         self.definition = definition
         self._route = route
         self.instance: Instance | None = None
-        self.turn: Turn | None = None  # This field holds the current turn. A key has a turn only while it has messages.
+        # This field holds the current turn. A key has a turn only while it has messages.
+        self.turn: LocalKeyTurn | LocalNamedTurn | None = None
         self._context = Context()
         # This dict holds the unencoded value of each output of the current call, by the output's `id()`. `route` gets these values.
         self._values: dict[int, object] = {}
@@ -93,6 +96,7 @@ class LocalRunner:
         self._callbacks: deque[Callable[[], object]] = deque()
         self._lock = threading.RLock()  # The lock is needed because a call may run steps in several threads.
         self._task: asyncio.Task[object] | None = None  # This field holds the asyncio task of a coroutine's call while that call runs.
+        self._coroutine: object = None  # That task awaits this coroutine.
         self._waking: asyncio.Task[None] | None = None
         self._began = 0.0  # The latest call began at this time of `time.monotonic`, in seconds.
         # A replay may hold an outcome back for up to `ORDER_WAIT` seconds to keep the earlier order. In a test, such a pause is cut to this
@@ -106,7 +110,7 @@ class LocalRunner:
         # This error says why the current call can't read a row. In a cluster, the error would stop the key.
         self._unreadable: Exception | None = None
         # If true, `hand_over` must end the call as if its process had died. Either the call has passed the ask or step that the test has
-        # chosen with `repeat_after`, or its callee is stuck.
+        # chosen with `repeat_after`, or its callee is stuck, or it only waits.
         self.must_repeat = False
         self.stuck: BaseException | None = None  # This field holds the error of the latest attempt, if no further attempt follows at once.
         self.gives_up_at: int | None = None  # When `LocalNode.passed` reaches this value, a wait of the stuck message raises `GaveUp`.
@@ -146,6 +150,7 @@ class LocalRunner:
         self._takeovers += 1
         self.needs_operator = False
         self.stuck = None
+        self._node.away.pop(self.party, None)  # A call that waits meets the new code at once, so that the test sees a changed path early.
 
     # -- where the actor runs ---------------------------------------------------------------------------------------------------
 
@@ -183,14 +188,17 @@ class LocalRunner:
     async def _acall(self, instance: Instance, work: Work) -> object:
         self._task = asyncio.current_task()
         try:
-            return await instance.acall(work, partial(self._check_attempt, work))
+            call = self._coroutine = instance.acall(work, partial(self._check_attempt, work))
+            return await call
         finally:
-            self._task = None
+            self._task = self._coroutine = None
             self._plan_wake()
 
     def begin_wait(self, call: ActorCall, wait: Beginning) -> WaitControls:
         if isinstance(wait, Asked):
             self._prepare_ask(wait)
+        elif isinstance(wait, NodeWaitStart) and wait.wanted.target is not None:
+            self._check_target(wait.wanted.target)
         turn = self.turn  # The turn is read before the check below, so that it is certain to be the turn of this call.
         call.check_open(wait.description)
         assert turn is not None
@@ -231,6 +239,9 @@ class LocalRunner:
 
     def _prepare_ask(self, asked: Asked) -> None:
         raise InvalidRequest(f"a LocalActor is alone, so it can't ask the actor {asked.ask.actor!r}; test both in one LocalActors")
+
+    def _check_target(self, target: Target) -> None:
+        raise InvalidRequest(f"a LocalActor is alone, so it can't signal or cancel a message of {target.actor!r}; use LocalActors")
 
     def time_of_call(self) -> int:
         return self.clock.time_of(None if self.turn is None else self.turn.current)
@@ -332,35 +343,35 @@ class LocalRunner:
 
     def _cancel_call(self, message: Message) -> None:
         self._node.cancel(CancelMessage(*self.party, message=id_of_message(message)))
-        self._pass_on_cancels()
+        self.pass_on_cancels()
 
-    def _pass_on_cancels(self) -> None:
+    def pass_on_cancels(self) -> None:
         name, key = self.party
         for cancels in cancels_for(self._node.table, name, KEYS + name, 0):
             if cancels.key == key and self.turn is not None:
                 self.turn.take_cancels(cancels)
 
-    def cancel(self, command: CancelMessage) -> tuple[CancelOutcome, bool]:
-        """Cancel a message between two calls. Also returns whether it was holding up all."""
+    def follow_cancel(self) -> bool:
+        """Take a cancel between two calls. Returns whether its message was holding up all."""
         table = self._node.table
         with self._lock:
-            outcome = self._node.cancel(command)
+            self._node.reread_grant(self.party)
             first = table.first_mail(self.party)
             is_freed = first is not None and (bool(removed_at(first)) or table.journals.is_cancel_pending(self.party, Identity.of(first)))
             if is_freed:
                 self.needs_operator = False
                 self.stuck = self.gives_up_at = None
+                self._node.away.pop(self.party, None)
             if isinstance(self.turn, KeyTurn):
                 self.turn.give_back()
-            self._pass_on_cancels()
+            self.pass_on_cancels()
             self.flush()
-        return outcome, is_freed
+        return is_freed
 
     def _note_deadline(self, turn: Turn) -> None:
         """Call this before an attempt ends without ending its message."""
         if turn.longest_pause < math.inf:
-            milliseconds = math.ceil(round(turn.longest_pause * 1000, 1))
-            self.gives_up_at = self._node.passed + max(1, milliseconds) * 1_000_000
+            self.gives_up_at = int(self._node.deadline_in(turn.longest_pause))
 
     def _lose(self, turn: Turn) -> None:
         # Losing the turn cancels a coroutine's call, as in a cluster. The call may end before the cancellation arrives.
@@ -372,6 +383,34 @@ class LocalRunner:
     def wait_for_callees(self, callees: Mapping[Party, BaseException]) -> None:
         """Give up the turn until one of these stuck callees continues."""
         raise NotImplementedError
+
+    def find_work(self) -> BranchWork:
+        """Return what the call does outside its waits. MAYBE means that it is unlikely."""
+        waits = self._strict_waits
+        assert waits is not None
+        if isinstance(waits.branches, CallBranches):
+            work = waits.branches.find_work()
+            return BranchWork.SOME if work is BranchWork.MAYBE and not seems_to_await_tasks(self._coroutine) else work
+        is_alone = waits.blocks and not any(each.start.is_aside for each in waits.unfinished)
+        return BranchWork.NONE if is_alone else BranchWork.MAYBE
+
+    def leave_to_wait(self) -> None:
+        """End a strict attempt that only waits."""
+        assert self.turn is not None and self.turn.strict_waits is not None
+        self.turn.strict_waits.leave_to_wait()
+        assert self.turn.absence is not None
+        self._leave(self.turn, self.turn.absence)
+
+    def _leave(self, turn: Turn, absence: Absence) -> None:
+        self._store()
+        self._node.leave(self.party, *absence)
+        self.must_repeat = True
+        self.stuck = None
+        self._lose(turn)
+        self._node.finish_searches(self.party.actor)
+
+    def _note_dropped(self, text: str) -> None:
+        self._node.errors.append(UndecodablePayload(f"the actor {self.party} has dropped {text}; send a value of that type"))
 
     def _find_pacer(self) -> Pacer | None:
         waits = self._strict_waits
@@ -433,13 +472,15 @@ class LocalRunner:
         record.fruitless = 0  # No process has died here, so no message is suspected of killing a process.
         self._context = Context()
         # The pattern "*" makes the turn read its messages with `FetchMessages`, as any actor with topics does.
-        self.turn = NamedTurn(self._around, record, self._node.tokens[name], "*")
+        self.turn = LocalNamedTurn(self._around, record, self._node.tokens[name], "*")
+        self.turn.on_dropped = self._note_dropped
         self.turn.begin()
 
     def take(self, entry: int) -> Message | None:
         """Begin the call for the first message, unless that is later than this entry."""
         while self.turn is None and (granted := self._node.take_grant(self.party)):
-            self.turn = KeyTurn(self._around, self._answers, granted, self)
+            self.turn = LocalKeyTurn(self._around, self._answers, granted, self)
+            self.turn.on_dropped = self._note_dropped
             if self.instance is not None:
                 self.instance.actor.token = granted.token
             self.flush()  # The new turn may have to read a journal first, or may end at once because all its messages were removed.

@@ -1,7 +1,7 @@
 """Lets a strict attempt go on without waiting for the time of a cluster.
 
 The clock of a local turn stands still during a call. So nothing that waits for it would ever end: the pause before the next try of a step,
-the stall of a replay, or an ask of a stuck callee.
+the stall of a replay, or an ask of a stuck callee. A call that only waits leaves, so that the test can signal it or move the clock.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import Final, Protocol
 from coterie.actors.errors import DeadlineExceeded, describe
 from coterie.actors.host_process import forks
 from coterie.durable.call.call import LEAD_PASSES
-from coterie.durable.turns.asks import Asked
+from coterie.durable.turns.asks import Asked, BranchWork
 from coterie.durable.turns.strict.tracked import StrictPhase, Tracked
 from coterie.durable.turns.strict.waits import StrictWaits
 from coterie.state.durable.asks import Party
@@ -26,6 +26,9 @@ from coterie.state.durable.asks import Party
 MAX_ATTEMPTS: Final = 10  # A message, or a wait of a strict one, gets this many tries in a row, after which the test gets its error.
 # A call whose waits are all stuck stays for this many real seconds if it has branches or timers, since those may still end a wait.
 LAST_CHANCE: Final = 0.1
+# A call whose branches work outside its waits leaves once no wait has begun or ended for this many real seconds. The test would otherwise
+# hang on a branch that never ends, such as a heartbeat.
+LONGEST_WORK: Final = 2.0
 
 
 class Paced(Protocol):
@@ -36,6 +39,8 @@ class Paced(Protocol):
     def change_soon(self, function: Callable[[], object]) -> None: ...
     def skip_to(self, moment: float) -> None: ...
     def wait_for_callees(self, callees: Mapping[Party, BaseException]) -> None: ...
+    def find_work(self) -> BranchWork: ...
+    def leave_to_wait(self) -> None: ...
 
 
 class Pacer:
@@ -47,6 +52,7 @@ class Pacer:
 
     Attributes:
         stuck_asks: The stuck callee of each ask that has one, with that callee's error.
+        resting_asks: The asks whose callee has left to wait.
         has_left: Whether the attempt has ended because its waits keep failing.
     """
 
@@ -59,7 +65,10 @@ class Pacer:
         self._cancelled = threading.Event()  # Setting this event cancels the planned action.
         self._deadline = math.inf  # The planned action skips to this time, if it is that of a `give_up_after` or a timeout.
         self.stuck_asks: dict[Tracked, tuple[Party, BaseException]] = {}
+        self.resting_asks: set[Tracked] = set()
         self.has_left = False
+        self._idle_waits: list[Tracked] = []  # The open waits when the call was last found to only wait.
+        self._idle = 0.0  # The real seconds for which those waits have been the open ones.
 
     def go_on(self) -> bool:
         """Do what needs no real time. Returns whether there was anything."""
@@ -72,6 +81,9 @@ class Pacer:
         if not due and self._loop is None and len(self.waits.open) == 1 and self._is_stuck:
             self._end_stuck_waits()
             return True
+        if not due and self._loop is None and self._only_waits and self._runner.find_work() is BranchWork.NONE:
+            self._runner.leave_to_wait()
+            return True
         return bool(due)
 
     def plan(self) -> None:
@@ -81,6 +93,12 @@ class Pacer:
             self._after(self._patience, partial(self._runner.skip_to, waits.depart_at))
         elif waits.failure is None and self._is_stuck:
             self._after(LAST_CHANCE, self._end_stuck_waits)
+        elif self._only_waits:
+            if self._idle_waits != list(waits.unfinished):
+                self._idle_waits = list(waits.unfinished)
+                self._idle = 0.0
+            pause = min(self._idle, LAST_CHANCE / 2)
+            self._after(pause, partial(self._leave_unless_working, pause))
         elif (deadline := self._next_deadline()) == math.inf:
             self.cancel()
         elif deadline != self._deadline:  # This wait takes real seconds, since the test can't call `advance` during a call.
@@ -98,14 +116,30 @@ class Pacer:
     @property
     def _is_stuck(self) -> bool:
         waits = self.waits.unfinished
-        return bool(waits) and all(each.phase is StrictPhase.PAUSED or self._has_stuck_callee(each) for each in waits)
+        return all(self._is_failing(each) or self._is_resting(each) for each in waits) and any(map(self._is_failing, waits))
+
+    @property
+    def _only_waits(self) -> bool:
+        return self.waits.only_waits and all(map(self._is_resting, self.waits.unfinished))
+
+    def _is_failing(self, wait: Tracked) -> bool:
+        return wait.phase is StrictPhase.PAUSED or self._has_stuck_callee(wait)
+
+    def _is_resting(self, wait: Tracked) -> bool:
+        return wait.phase is StrictPhase.WAITING or (wait.phase is StrictPhase.ASKING and wait in self.resting_asks)
+
+    def _leave_unless_working(self, pause: float) -> None:
+        self._idle += max(pause, 0.001)
+        patience = {BranchWork.NONE: 0.0, BranchWork.MAYBE: LAST_CHANCE, BranchWork.SOME: LONGEST_WORK}[self._runner.find_work()]
+        if self._only_waits and self._idle >= patience:
+            self._runner.leave_to_wait()
 
     def _has_stuck_callee(self, wait: Tracked) -> bool:
         return wait.phase is StrictPhase.ASKING and wait in self.stuck_asks
 
     def _end_stuck_waits(self) -> None:
         """Let the ask with the shortest timeout expire, or else end the attempt."""
-        waits = list(self.waits.unfinished)
+        waits = list(filter(self._is_failing, self.waits.unfinished))
         wait = min(waits, key=_timeout_of)
         if _timeout_of(wait) < math.inf:
             assert isinstance(wait.start, Asked)

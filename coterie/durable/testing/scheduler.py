@@ -6,6 +6,7 @@ All of it belongs to one event loop. Other threads enter only through `_soon`.
 from __future__ import annotations
 
 import asyncio
+import math
 import sys
 import threading
 from collections import deque
@@ -23,16 +24,17 @@ from coterie.durable.call.call import ActorCall, Envelope, fail
 from coterie.durable.definition import ActorClass, Offer
 from coterie.durable.running.contexts import in_context
 from coterie.durable.running.instance import Instance, Work
+from coterie.durable.testing.leaving import Absence
 from coterie.durable.testing.local_node import LocalNode, without_margin
 from coterie.durable.testing.local_runner import LocalRunner, T, awaited
 from coterie.durable.testing.waiting import note_actor
-from coterie.durable.turns.asks import Asked, Beginning
+from coterie.durable.turns.asks import Asked, Beginning, NodeWaitStart
 from coterie.durable.turns.named_turn import NamedTurn
 from coterie.durable.turns.strict.tracked import StrictPhase, Tracked
 from coterie.durable.turns.turn import CallPhase, Effects, Turn
 from coterie.state.durable.asks import Party
-from coterie.state.durable.commands import Output, key_in
-from coterie.state.durable.repairs import CancelMessage, CancelOutcome
+from coterie.state.durable.commands import EventKind, Got, Output, Target, key_in
+from coterie.state.durable.repairs import CancelMessage, CancelOutcome, SignalMessage, SignalOutcome
 
 Job = Callable[[], Coroutine[Any, Any, None]]
 
@@ -49,6 +51,7 @@ class Scheduler:
 
     def __init__(self) -> None:
         self.node = LocalNode()
+        self.node.on_return = self._continue
         self.published: list[tuple[str, Any]] = []
         self.enqueued: list[tuple[Callable[..., object], tuple[object, ...], dict[str, object]]] = []
         self._classes: dict[str, ActorClass] = {}
@@ -88,6 +91,9 @@ class Scheduler:
     def expect(self, name: str, key: str = "") -> None:
         """Plan a call for the message that the current entry may give an actor."""
         self.runner(Party(name, key)).post(self.node.entry)
+
+    def _continue(self, party: Party) -> None:
+        self.jobs.append(self._runners[party].catch_up)
 
     def route(self, output: Output, value: Any) -> bool:
         if output.kind == "enqueue":
@@ -131,18 +137,21 @@ class Scheduler:
         self.node.errors = [error for error in self.node.errors if id(error) not in causes]
 
     def _next_give_up(self, end: int) -> int | None:
-        moments = (self._runners[party].gives_up_at for party in self.stuck)
-        return min((each for each in moments if each is not None and self.node.passed < each <= end), default=None)
+        moments = [*(self._runners[party].gives_up_at for party in self.stuck), *self.node.away.values()]
+        return min((int(each) for each in moments if each is not None and self.node.passed < each <= end), default=None)
 
     async def _fire_timers(self, end: int) -> bool:
-        """Move the clock. Returns True if it has stopped for a `give_up_after`."""
+        """Move the clock. Returns True if it has stopped for a wait that a call must end."""
         # Only new errors stop the advance of the clock. An actor that was already stuck before doesn't stop it.
         known = len(self.node.errors)
         stop = self._next_give_up(end)
         for party, name in self.node.advance_to(stop or end):
-            # The timer gets a new rank, so that its next tick follows the timers that are set by now.
-            self.node.ranks[*party, name] = next(self.node.numbers)
-            self.expect(*party)
+            if name:
+                # The timer gets a new rank, so that its next tick follows the timers that are set by now.
+                self.node.ranks[*party, name] = next(self.node.numbers)
+                self.expect(*party)
+            elif party in self.stuck:  # One branch is stuck, but another one can continue.
+                return True
             await self.settle()
             passing = {id(error) for each, error in self.stuck.items() if self._runners[each].gives_up_at is not None}
             if not passing.issuperset(map(id, self.node.errors[known:])):
@@ -152,15 +161,38 @@ class Scheduler:
         return stop is not None
 
     def cancel(self, command: CancelMessage) -> CancelOutcome:
-        party = Party(command.actor, command.key)
-        if party not in self._runners:  # An actor without a runner has never had a message.
-            return self.node.cancel(command)
-        callers = [ask.caller for ask in self.node.table.asks.waiting_for(command.ticket)]
-        outcome, is_freed = self._runners[party].cancel(command)
-        if is_freed:
-            self.jobs.append(self._runners[party].catch_up)
-        if outcome is CancelOutcome.REMOVED:
-            self.jobs.extend(self._runners[caller].catch_up for caller in callers)
+        callers = self.callers_of(command.ticket)
+        outcome = self.node.cancel(command)
+        self._follow_cancel(Party(command.actor, command.key), callers if outcome is CancelOutcome.REMOVED else [])
+        return outcome
+
+    def callers_of(self, ticket: bytes) -> list[Party]:
+        return [ask.caller for ask in self.node.table.asks.waiting_for(ticket)]
+
+    def _follow_cancel(self, party: Party, callers: list[Party]) -> None:
+        # An actor without a runner has never had a message.
+        if party in self._runners and self._runners[party].follow_cancel():
+            self.stuck.pop(party, None)
+            self._continue(party)
+        for caller in callers:
+            self._continue(caller)
+
+    def note_cancel(self, party: Party, callers: list[Party]) -> None:
+        """Pass on an actor's cancel. Its target may be in the middle of a call."""
+
+        async def follow() -> None:
+            self._follow_cancel(party, callers)
+
+        if (runner := self._runners.get(party)) is not None:
+            self.node.reread_grant(party)
+            runner.change_soon(runner.pass_on_cancels)
+            self.jobs.append(follow)
+
+    def signal(self, command: SignalMessage) -> SignalOutcome:
+        outcome = self.node.signal(command)
+        # The message may be stuck in one branch, and wait for this signal in another one.
+        if outcome is SignalOutcome.STORED:
+            self._continue(Party(command.actor, command.key))
         return outcome
 
     async def close(self) -> None:
@@ -186,6 +218,11 @@ class _ScheduledRunner(LocalRunner):
         self._unsent: list[Asked] = []  # This list holds the asks whose callee has no call planned yet.
         # A strict ask sends a new request for each try. This dict holds the latest one for which the callee has a call planned.
         self._sent: dict[Tracked, Beginning] = {}
+        # These strict asks have completed once. Their replays are no points for `repeat_after` and `cancel_after`.
+        self._counted: set[bytes] = set()
+        # Without `strict`, no journal has the time of an ask. So this dict holds the `LocalNode.passed` at which each such ask times out,
+        # once its callee has left to wait.
+        self._timeouts: dict[bytes, float] = {}
         self._thread = threading.get_ident()  # The event loop runs in this thread.
         self._queued: deque[Callable[[], object]] = deque()  # These functions of `_soon` have yet to run.
 
@@ -235,7 +272,7 @@ class _ScheduledRunner(LocalRunner):
 
     async def _handle_up_to(self, number: int) -> None:
         async with self._busy:
-            while self._done < number and self.party not in self._scheduler.stuck:
+            while self._done < number and self.party not in self._scheduler.stuck and not self._node.is_away(self.party):
                 # The attempt runs in a separate task, because the actor may cancel its own task.
                 keeps_place = self.needs_operator or await asyncio.create_task(self._handle(self._planned[0]))
                 if self.must_repeat:
@@ -364,18 +401,24 @@ class _ScheduledRunner(LocalRunner):
     def _prepare_ask(self, asked: Asked) -> None:
         asked.ask = asked.ask._replace(mail=without_margin(asked.ask.mail))
 
+    def _check_target(self, target: Target) -> None:
+        pass
+
     def _begin_wait(self, turn: Turn, call: ActorCall, wait: Beginning) -> None:
         super()._begin_wait(turn, call, wait)
-        if not isinstance(wait, Asked) or wait.reply.done:
-            return
-        if wait.is_strict:
+        if isinstance(wait, NodeWaitStart) and wait.wanted.kind is EventKind.CANCEL and (target := wait.wanted.target) is not None:
+            callers = self._scheduler.callers_of(target.ticket)
+            wait.reply.on_done(partial(self._scheduler.note_cancel, Party(target.actor, target.key), callers))
+        elif isinstance(wait, Asked) and wait.is_strict:
             wait.reply.on_done(partial(self._answered, call, wait))
-        else:
+        elif isinstance(wait, Asked) and not wait.reply.done:
             wait.reply.on_done(partial(self._completed, call, wait))
             self._unsent.append(wait)
 
     def _answered(self, call: ActorCall, asked: Asked) -> None:
-        if asked.reply.error is None or isinstance(asked.reply.error, Exception):  # The end of an attempt is no outcome.
+        has_outcome = asked.reply.error is None or isinstance(asked.reply.error, Exception)  # The end of an attempt is no outcome.
+        if has_outcome and asked.entry_id not in self._counted:
+            self._counted.add(asked.entry_id)
             self._completed(call, asked)
 
     def _store(self) -> None:
@@ -403,9 +446,12 @@ class _ScheduledRunner(LocalRunner):
             self._scheduler.spawn(partial(self._run_callee, asked, tracked, callee, callee.post(self._node.entry)))
 
     async def _run_callee(self, asked: Asked, tracked: Tracked | None, callee: _ScheduledRunner, number: int) -> None:
-        """Let a callee handle an ask. If it is stuck, the caller must not wait for ever."""
+        """Let a callee handle an ask. If it is stuck or waits, the caller must not stay."""
         await callee._handle_up_to(number)
         if callee._done >= number or asked.outcome is not None or self.turn is None:
+            return
+        if callee.party not in self._scheduler.stuck:
+            self._change(self._rest_with, callee, asked, tracked)
             return
         cause = self._scheduler.stuck[callee.party]
         if tracked is not None:  # The other branches of a strict call continue, so its pacer decides.
@@ -416,6 +462,26 @@ class _ScheduledRunner(LocalRunner):
             self._change(self.turn.stop_waiting, asked, too_late(callee.party, cause))
         else:
             self._change(self.wait_for_callees, {callee.party: cause})
+
+    def _rest_with(self, callee: _ScheduledRunner, asked: Asked, tracked: Tracked | None) -> None:
+        """Let the call leave, since the callee of one of its asks has left to wait."""
+        assert self.turn is not None
+        ask = asked.ask
+        if self not in callee._callers:  # Another branch may get this call stuck, and then no outcome would end its absence.
+            callee._callers.append(self)
+        if tracked is not None:
+            if asked.is_open and (pacer := self._find_pacer()) is not None:
+                pacer.resting_asks.add(tracked)
+        elif not ask.seq:  # A call without a stored message can't be repeated later, so its ask times out at once.
+            self.turn.stop_waiting(asked, self._node.still_waits(callee.party, "use tell in on_start, and in a message to actor_ref"))
+        elif not self.turn.lost:
+            now = self._node.passed
+            self._timeouts.setdefault(ask.id, self._node.deadline_in(math.inf if asked.timeout is None else asked.timeout))
+            if self._timeouts[ask.id] <= now:
+                self.turn.stop_waiting(asked, asked.late())
+            else:
+                seconds = min((self._timeouts[ask.id] - now) / 1e9, self.turn.longest_pause)
+                self._leave(self.turn, Absence(Got(ask.topic, ask.seq, [ask.id], False), seconds))
 
     def wait_for_callees(self, callees: Mapping[Party, BaseException]) -> None:
         assert self.turn is not None

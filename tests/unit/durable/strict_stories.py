@@ -76,6 +76,12 @@ class Order:
     async def step(self, name, **limits):
         return await result_of(self.node.using(**limits).step(name, self._call, name))
 
+    async def sleep(self, name, duration):
+        await result_of(self.node.sleep(name, duration))
+
+    async def wait_for(self, name, returns=bool, timeout=None):
+        return await result_of(self.node.wait_for(name, returns, timeout=timeout))
+
     async def ask(self, parcel, **options):
         return await result_of(self.node.actor_named("courier", Courier).using(**options).ask(Courier.ship, parcel))
 
@@ -155,6 +161,12 @@ class Story:
 
     def cancel(self):
         return self.helper.cancel() if self._is_alone else self._address.cancel(message_id=str(self._messages))
+
+    def signal(self, name, value):
+        return self.helper.signal(name, value) if self._is_alone else self._address.signal(name, value, message_id=str(self._messages))
+
+    def waiting_for(self):
+        return (self.helper if self._is_alone else self._address).waiting_for()
 
     @property
     def ended(self):

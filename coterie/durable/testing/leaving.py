@@ -1,0 +1,60 @@
+"""Lets a local call leave at each wait, also that of a named actor.
+
+The pacer alone decides when a call leaves. Its runner then drops the turn, as after a takeover, and `LocalNode.away` says when it returns.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from types import CoroutineType
+from typing import NamedTuple
+
+from coterie.durable.turns.key_turn import KeyTurn
+from coterie.durable.turns.named_turn import NamedTurn
+from coterie.durable.turns.turn import Turn
+from coterie.state.durable.commands import Got
+
+
+class Absence(NamedTuple):
+    """A call returns once one of these waits has its outcome, or after so many seconds."""
+
+    waiting: Got
+    seconds: float
+
+
+class LocalTurn(Turn):
+    """The part of a turn that differs in a test."""
+
+    absence: Absence | None = None
+    on_dropped: Callable[[str], object]  # This function gets the description of each dropped signal.
+
+    @property
+    def may_leave(self) -> bool:
+        return False
+
+    def leave(self, waiting: Got, seconds: float) -> None:
+        self.note_waiting(waiting)
+        self.absence = Absence(waiting, seconds)
+
+    def note_dropped(self, text: str) -> None:
+        self.on_dropped(text)
+
+
+class LocalKeyTurn(LocalTurn, KeyTurn):
+    pass
+
+
+class LocalNamedTurn(LocalTurn, NamedTurn):
+    pass
+
+
+def seems_to_await_tasks(coroutine: object) -> bool:
+    """Return whether a coroutine is in `gather` or `wait`, or at the end of a task group."""
+    names: tuple[str, ...] = ()
+    while isinstance(coroutine, CoroutineType):
+        if coroutine.cr_code in (asyncio.TaskGroup.__aexit__.__code__, asyncio.wait.__code__):
+            return True
+        names = coroutine.cr_code.co_names
+        coroutine = coroutine.cr_await
+    return "gather" in names  # `gather` is no coroutine, so only the code of the innermost coroutine shows it.

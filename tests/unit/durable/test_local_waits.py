@@ -1,0 +1,455 @@
+"""Strict calls sleep and wait for signals in the test helpers."""
+
+import asyncio
+import contextlib
+from datetime import UTC, datetime, timedelta
+
+import pytest
+import time_machine
+
+from coterie import (
+    AsyncClusterActor,
+    CallCancelled,
+    ClusterActor,
+    DeadlineExceeded,
+    GaveUp,
+    InvalidRequest,
+    PathChanged,
+    UndecodablePayload,
+)
+from coterie.durable.testing import pacer
+from coterie.testing import LocalActor, LocalActors
+from tests.unit.durable.strict_stories import ALL, ASYNC, result_of, stories
+
+story = stories(*ALL, pytest.mark.ci)
+async_story = stories(*ASYNC, pytest.mark.ci)
+
+HOUR = timedelta(hours=1)
+
+
+def names(waits):
+    return [each.name for each in waits]
+
+
+async def approve(order):
+    try:
+        await order.step("hold")
+        approved = await order.wait_for("approval", timeout="3d")
+        if approved:
+            await order.sleep("cooling off", "1h")
+    except CallCancelled:
+        approved = False
+    await order.step("capture" if approved else "release")
+
+
+def test_a_call_leaves_at_each_wait_and_continues_after_a_signal_and_a_sleep(story):
+    helper = story.start(approve)
+    story.place()
+    (wait,) = story.waiting_for()
+    assert (wait.kind, wait.name, wait.until - wait.since) == ("wait_for", "approval", 72 * HOUR)
+    helper.advance("1d")
+    assert story.signal("approval", True) == "stored"
+    helper.advance(3599.999)
+    assert (story.done, names(story.waiting_for())) == (["hold"], ["cooling off"])
+    helper.advance(0.001)
+    assert (story.done, story.runs, story.ended, story.waiting_for()) == (["hold", "capture"], 3, 1, [])
+
+
+def test_a_timeout_and_a_cancel_end_a_wait_and_the_next_message_follows(story):
+    helper = story.start(approve)
+    story.place()
+    assert story.cancel() == "requested"
+    story.place()
+    story.place()
+    assert story.done == ["hold", "release", "hold"]
+    helper.advance("6d")
+    assert (story.done, story.ended) == (["hold", "release"] * 3, 3)
+
+
+def test_leaving_runs_finally_blocks(story):
+    left = []
+
+    async def version(order):
+        try:
+            await order.sleep("nap", "1h")
+        finally:
+            left.append(story.runs)
+
+    helper = story.start(version)
+    story.place()
+    assert left == [1]
+    helper.advance("1h")
+    assert left == [1, 2]
+
+
+def test_a_loop_with_a_deadline_sees_the_time_of_its_latest_wait(story):
+    async def version(order):
+        deadline = order.node.now() + 5 * HOUR
+        while order.node.now() < deadline:
+            await order.step(f"poll at {(deadline - order.node.now()) / HOUR}")
+            await order.sleep("pause", "2h")
+
+    helper = story.start(version)
+    story.place()
+    helper.advance("30d")
+    assert (story.done, story.ended) == (["poll at 5.0", "poll at 3.0", "poll at 1.0"], 1)
+
+
+def test_repeats_and_cancels_find_their_points_across_waits(story):
+    helper = story.start(approve)
+    with helper.repeat_after("hold"):
+        story.place()
+    with helper.repeat_after("capture"):
+        story.signal("approval", True)
+        helper.advance("1h")
+    with helper.cancel_after("hold"):
+        story.place()
+    assert (story.done, story.ended) == (["hold", "capture", "hold", "release"], 2)
+
+
+def test_a_step_that_fails_after_a_wait_gives_up_in_time(story):
+    async def version(order):
+        await order.sleep("nap", "1h")
+        with contextlib.suppress(GaveUp):
+            await order.step("ship", give_up_after="1h")
+        await order.wait_for("refund")
+
+    helper = story.start(version)
+    story.services.go_down("ship")
+    story.place()
+    helper.advance("2h")
+    assert names(story.waiting_for()) == ["refund"]
+
+
+# -- deploys --------------------------------------------------------------------------------------------------------------------
+
+
+def sleeping(name, duration="2h"):
+    async def version(order):
+        if name:
+            await order.sleep(name, duration)
+        await order.step("ship")
+
+    return version
+
+
+def test_a_sleep_keeps_its_time_through_a_deploy(story):
+    helper = story.start(sleeping("nap"))
+    story.place()
+    helper.advance("1h")
+    story.deploy(sleeping("nap", "1m"))
+    helper.advance("59m")
+    assert story.done == []
+    helper.advance("1m")
+    assert story.done == ["ship"]
+
+
+@pytest.mark.parametrize("name", ["", pytest.param("siesta", marks=pytest.mark.ci)], ids=["removed", "renamed"])
+def test_a_deploy_that_removes_or_renames_a_sleep_changes_the_path(story, name):
+    helper = story.start(sleeping("nap"))
+    story.place()
+    story.deploy(sleeping(name))
+    with pytest.raises(PathChanged, match="nap"):
+        helper.advance(0)
+    story.deploy(sleeping("nap"))
+    helper.advance("119m")
+    assert story.done == []
+    helper.advance("1m")
+    assert story.done == ["ship"]
+
+
+def test_a_message_that_has_begun_under_finish_is_stuck_at_a_sleep(story):
+    async def before(order):
+        await order.step("charge")
+
+    async def after(order):
+        await order.step("charge")
+        await order.sleep("nap", "1h")
+
+    helper = story.start(before, finish=True)
+    story.place_until("charge")
+    story.deploy(after, strict=True)
+    with pytest.raises(InvalidRequest, match="has begun before its class had strict=True"):
+        helper.advance(0)
+    story.deploy(before)
+    story.resume()
+    assert (story.done, story.ended) == (["charge"], 1)
+
+
+def paying(returns):
+    async def version(order):
+        await order.step(f"pay {await order.wait_for('amount', returns)}")
+        await order.sleep("nap", "1h")
+
+    return version
+
+
+def test_a_used_signal_that_no_longer_fits_is_stuck_and_not_dropped(story):
+    helper = story.start(paying(str))
+    story.place()
+    story.signal("amount", "much")
+    story.deploy(paying(int))
+    with pytest.raises(UndecodablePayload, match="an earlier attempt has used the signal 'amount'"):
+        helper.advance(0)
+    story.deploy(paying(str))
+    helper.advance("1h")
+    assert (story.done, story.ended) == (["pay much"], 1)
+
+
+def test_a_dropped_value_reaches_the_test_and_stays_dropped_after_a_deploy(story):
+    helper = story.start(paying(int))
+    story.place()
+    with pytest.raises(UndecodablePayload, match="has dropped a value of the signal 'amount'"):
+        story.signal("amount", "much")
+    story.deploy(paying(str))
+    helper.advance(0)
+    assert (story.done, names(story.waiting_for())) == ([], ["amount"])
+    story.signal("amount", "little")
+    assert story.done == ["pay little"]
+
+
+# -- branches -------------------------------------------------------------------------------------------------------------------
+
+
+def test_an_asyncio_timeout_around_a_wait_never_expires(async_story):
+    async def version(order):
+        async with asyncio.timeout(3600):
+            await order.wait_for("approval")
+
+    helper = async_story.start(version)
+    async_story.place()
+    helper.advance("3d")
+    assert names(async_story.waiting_for()) == ["approval"]
+
+
+@pytest.mark.parametrize("worker", ["a task", "the method", "the body of a group"])
+def test_a_branch_that_works_outside_a_wait_gets_to_its_next_wait(async_story, worker, monkeypatch):
+    monkeypatch.setattr(pacer, "LAST_CHANCE", 0.01)
+    monkeypatch.setattr(pacer, "LONGEST_WORK", 60)
+
+    async def work(order):
+        await asyncio.sleep(0.05)
+        await order.step("request")
+
+    async def version(order):
+        if worker == "a task":
+            await asyncio.gather(order.wait_for("approval"), work(order))
+        elif worker == "the method":
+            approval = asyncio.create_task(order.wait_for("approval"))
+            await work(order)
+            await approval
+        else:
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(order.wait_for("approval"))
+                await work(order)
+
+    async_story.start(version)
+    async_story.place()
+    assert (async_story.done, async_story.runs) == (["request"], 1)
+    async_story.signal("approval", True)
+    assert (async_story.done, async_story.ended) == (["request"], 1)
+
+
+def test_a_branch_that_never_ends_does_not_hang_the_test(async_story, monkeypatch):
+    monkeypatch.setattr(pacer, "LONGEST_WORK", 0.01)
+
+    async def version(order):
+        heartbeat = asyncio.create_task(asyncio.Event().wait())
+        await order.wait_for("approval")
+        heartbeat.cancel()
+
+    async_story.start(version)
+    async_story.place()
+    async_story.signal("approval", True)
+    assert async_story.ended == 1
+
+
+def test_a_stuck_branch_reaches_the_test_while_another_one_waits(async_story):
+    async def notify(order):
+        await order.wait_for("approval")
+        await order.step("notify")
+
+    async def version(order):
+        await asyncio.gather(order.step("ship"), notify(order))
+
+    async_story.start(version)
+    async_story.place_until("ship")
+    async_story.signal("approval", True)
+    assert (sorted(async_story.done), async_story.ended) == (["notify", "ship"], 1)
+
+
+# -- timers and replies ---------------------------------------------------------------------------------------------------------
+
+
+class Trial(ClusterActor[list[str]]):
+    def begin(self) -> str:
+        self.node.sleep("trial", "30d")
+        self.timers.set("bill", Trial.note, args=["bill"], after="1d")
+        self.note("end")
+        return "ended"
+
+    def note(self, what: str) -> None:
+        self.state.append(f"{what} {self.node.now():%d.%m.}")
+
+
+def test_the_time_and_a_timer_count_from_the_end_of_a_sleep_on_a_frozen_clock():
+    with time_machine.travel(datetime(2020, 1, 1, 12, tzinfo=UTC), tick=False), LocalActor(Trial, key="ada", strict=True) as trial:
+        with pytest.raises(DeadlineExceeded, match="waits for the sleep 'trial'; use tell"):
+            trial.ask(Trial.begin)
+        assert trial.waiting_for()[0].until.date() == datetime(2020, 1, 31, tzinfo=UTC).date()
+        trial.advance("31d")
+        assert trial.state == ["end 31.01.", "bill 01.02."]
+        assert trial.signal("approval", True) == "unknown"
+
+
+def test_submit_gets_the_reply_of_a_call_that_waits():
+    with LocalActors() as actors:
+        actors.register(Trial, name="trial", each="key", strict=True)
+        trial = actors.actor_named("trial", Trial, key="ada")
+        reply = trial.submit(Trial.begin)
+        with pytest.raises(DeadlineExceeded, match="waits for the sleep 'trial'"):
+            reply.get()
+        with pytest.raises(DeadlineExceeded, match="with tell or submit"):
+            trial.ask(Trial.note, "behind")
+        actors.advance("60d")
+        assert reply.get() == "ended"
+        assert [each.split()[0] for each in trial.state()] == ["end", "behind", "bill"]
+
+
+def test_sleeps_and_timers_of_several_keys_end_in_the_order_of_their_times():
+    seen = []
+
+    class Alarm(ClusterActor[None]):
+        def sleep(self, hours: int) -> None:
+            self.node.sleep("nap", hours * HOUR)
+            self.ring()
+
+        def set(self, hours: int) -> None:
+            self.timers.set("ring", Alarm.ring, after=hours * HOUR)
+
+        def ring(self) -> None:
+            seen.append(self.key)
+
+    with LocalActors() as actors:
+        actors.register(Alarm, name="alarm", each="key", strict=True)
+        for key, method, hours in ("d", Alarm.sleep, 3), ("b", Alarm.set, 2), ("c", Alarm.sleep, 2), ("a", Alarm.sleep, 1):
+            actors.actor_named("alarm", Alarm, key=key).tell(method, hours)
+        actors.advance("1d")
+    assert seen == ["a", "b", "c", "d"]
+
+
+def test_a_signal_may_come_before_its_message_begins():
+    class Poll(ClusterActor[list[str]]):
+        def vote(self) -> None:
+            self.state.append(self.node.wait_for("vote", str, timeout=None))
+
+    with LocalActor(Poll, strict=True) as poll:
+        poll.tell(Poll.vote)
+        poll.tell(Poll.vote)
+        assert [poll.signal("vote", "no", number=2), poll.signal("vote", "yes")] == ["stored", "stored"]
+        assert poll.state == ["yes", "no"]
+
+
+# -- between actors -------------------------------------------------------------------------------------------------------------
+
+
+class Batch(ClusterActor[list[str]]):
+    def run(self) -> str:
+        try:
+            self.state.append(self.node.wait_for("go", str, timeout="7d") or "expired")
+        except CallCancelled:
+            self.state.append("stopped")
+        return self.state[-1]
+
+
+class Campaign:
+    """Runs a story that gets the address of a batch, as a plain or an async class."""
+
+    def __init__(self, actors, kind):
+        self.actors = actors
+        self.words = kind.split()
+        actors.register(Batch, name="batch", each="key", strict=True)
+        self.batch = actors.actor_named("batch", Batch, key="1").using(message_id="run")
+
+    def submit(self, version, **options):
+        def run(actor):
+            return version(actor.node.actor_named("batch", Batch, key="1").using(message_id="run"))
+
+        class Plain(ClusterActor[None]):
+            def run(self) -> str:
+                with pytest.raises(StopIteration) as end:
+                    run(self).send(None)
+                return end.value.value
+
+        class Async(AsyncClusterActor[None]):
+            async def run(self) -> str:
+                return await run(self)
+
+        cls = Async if "async" in self.words else Plain
+        key = "ada" if "keyed" in self.words else None
+        self.actors.register(cls, name="campaign", each=key and "key", **({"strict": True} | options))
+        self.address = self.actors.actor_named("campaign", cls, key=key).using(message_id="run")
+        return self.address.submit(cls.run)
+
+
+@pytest.fixture(
+    params=["plain named", "async keyed", *(pytest.param(kind, marks=pytest.mark.ci) for kind in ("plain keyed", "async named"))]
+)
+def campaign(request):
+    with LocalActors() as actors:
+        yield Campaign(actors, request.param)
+
+
+async def ask_for_a_day(batch):
+    try:
+        return await result_of(batch.using(timeout="1d").ask(Batch.run))
+    except DeadlineExceeded:
+        return "late"
+    except CallCancelled:
+        return await result_of(batch.cancel())
+
+
+@pytest.mark.parametrize("strict", [True, False])
+def test_a_caller_waits_with_its_callee(campaign, strict):
+    reply = campaign.submit(ask_for_a_day, strict=strict)
+    campaign.actors.advance("23h")
+    with campaign.actors.repeat_after(Batch.run):
+        campaign.batch.signal("go", "sent")
+    assert reply.get() == "sent"
+
+
+@pytest.mark.parametrize("strict", [True, False])
+def test_the_timeout_of_a_caller_expires_with_advance(campaign, strict):
+    reply = campaign.submit(ask_for_a_day, strict=strict)
+    campaign.actors.advance(86_399.999)
+    with pytest.raises(DeadlineExceeded, match="waits for another actor"):
+        reply.get()
+    campaign.actors.advance(0.001)
+    assert (reply.get(), names(campaign.batch.waiting_for())) == ("late", ["go"])
+
+
+def test_a_cancelled_campaign_cancels_its_batch(campaign):
+    reply = campaign.submit(ask_for_a_day)
+    assert campaign.address.cancel() == "requested"
+    assert (reply.get(), campaign.batch.state()) == ("requested", ["stopped"])
+
+
+@pytest.mark.parametrize("earlier", [0, pytest.param(130, marks=pytest.mark.ci)])
+def test_an_actor_signals_and_removes_messages_of_another_one(campaign, earlier):
+    async def version(batch):
+        return f"{await result_of(batch.cancel(message_id='spare'))} {await result_of(batch.signal('go', 'sent'))}"
+
+    for message_id in (*map(str, range(earlier)), "run", "spare"):
+        campaign.batch.using(message_id=message_id).tell(Batch.run)
+    assert campaign.submit(version).get() == "removed stored"
+    campaign.actors.advance(earlier * timedelta(days=7))
+    assert campaign.batch.state() == ["expired"] * earlier + ["sent"]
+
+
+def test_an_actor_that_is_alone_cannot_signal():
+    class Manager(ClusterActor[None]):
+        def approve(self) -> None:
+            self.node.actor_named("order").signal("approval", True, message_id="place")
+
+    with LocalActor(Manager, strict=True) as manager, pytest.raises(InvalidRequest, match="use LocalActors"):
+        manager.ask(Manager.approve)
