@@ -15,6 +15,7 @@ from typing import Any
 from coterie.durable.call.call import ActorCall
 from coterie.durable.turns.asks import BranchWork, Inspected
 from coterie.sdk.calls.actor_call import CURRENT_CALL
+from coterie.sdk.calls.coroutines import TaskFactory
 
 
 class CallBranches:
@@ -95,14 +96,14 @@ class CallBranches:
         return max(work.values(), default=BranchWork.NONE)
 
 
-class _Factory:
-    """Creates tasks like the factory that it replaces, and adds each to its call."""
+class _Factory(TaskFactory):
+    """Creates tasks like the factory that it replaces, and adds each to its call.
 
-    def __init__(self, earlier: Callable[..., asyncio.Future[Any]] | None) -> None:
-        self._earlier = earlier
+    `TaskFactory.install` must recognize this class. Otherwise the two factories would wrap each other again in each call.
+    """
 
-    def __call__(self, loop: asyncio.AbstractEventLoop, coroutine: Any, /, **options: Any) -> Any:
-        task = asyncio.Task(coroutine, loop=loop, **options) if self._earlier is None else self._earlier(loop, coroutine, **options)
+    def __call__(self, loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> Any:
+        task = super().__call__(loop, coroutine, **options)
         context = options.get("context")
         call = CURRENT_CALL.get() if context is None else context.get(CURRENT_CALL)
         if isinstance(call, ActorCall) and call.branches is not None and isinstance(task, asyncio.Task):

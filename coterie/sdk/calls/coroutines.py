@@ -64,7 +64,7 @@ class _Contained(Coroutine[object, object, object]):
             raise RuntimeError(f"an asyncio task raised {describe(error)}") from error
 
 
-class _TaskFactory:
+class TaskFactory:
     """Contains the tasks of our functions, and leaves those of the application alone."""
 
     def __init__(self, earlier: Callable[..., object] | None) -> None:
@@ -99,7 +99,7 @@ class Running:
         self._beginning = loop.call_soon_threadsafe(self._begin, awaitable, began)
 
     def _begin(self, awaitable: Awaitable[object], began: Began) -> None:
-        _TaskFactory.install(self.loop)
+        TaskFactory.install(self.loop)
         task = self._task = self.loop.create_task(self._await(awaitable))
         task.add_done_callback(partial(self._cancelled, awaitable))
         if self._borrowed:

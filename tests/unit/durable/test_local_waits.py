@@ -264,6 +264,18 @@ def test_a_branch_that_never_ends_does_not_hang_the_test(async_story, monkeypatc
     assert async_story.ended == 1
 
 
+def test_strict_calls_add_no_further_task_factories_to_their_event_loop(async_story):
+    factories = []
+
+    async def version(order):
+        factories.append(asyncio.get_running_loop().get_task_factory())
+
+    async_story.start(version)
+    for _ in range(3):
+        async_story.place()
+    assert factories == factories[:1] * 3
+
+
 def test_a_stuck_branch_reaches_the_test_while_another_one_waits(async_story):
     async def notify(order):
         await order.wait_for("approval")
