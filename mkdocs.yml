@@ -44,6 +44,7 @@ nav:
           - Keys and timers: guide/keys.md
           - Rows: guide/rows.md
           - Asks and steps: guide/asks.md
+          - Sleeps and signals: guide/waits.md
           - What happened to a key: guide/history.md
           - Agents: guide/agents.md
           - Actors in Django: guide/django-actors.md

@@ -1,6 +1,6 @@
-"""A saga from order to payment to shipping. An order that takes too long, or is cancelled, is refunded.
+"""A saga from order to payment to shipping. An order is refunded if it takes too long, is cancelled, or gets no approval.
 
-`python -m examples.saga.app` places three orders. `coterie worker examples.saga.app:cluster` runs only the actors.
+`python -m examples.saga.app` places four orders. `coterie worker examples.saga.app:cluster` runs only the actors.
 """
 
 import time
@@ -10,11 +10,12 @@ from typing import Literal
 
 from coterie import CallCancelled, Cluster, ClusterActor, GaveUp, Publish
 
-from . import bank, courier
+from . import bank, courier, manager
 
 cluster = Cluster.from_env()
 
 Status = Literal["new", "declined", "shipped", "refunded"]
+APPROVAL_LIMIT = 50_000  # A manager must approve each order above this many cents.
 
 
 @dataclass
@@ -61,14 +62,22 @@ class Order(ClusterActor[Progress]):
         try:
             if not payment.using(give_up_after=patience).ask(Payment.charge, cents):
                 return "declined"
-            self.node.using(give_up_after=patience).step("ship", courier.ship, self.key, article)
+            if cents <= APPROVAL_LIMIT or self._is_approved(article, cents):
+                self.node.using(give_up_after=patience).step("ship", courier.ship, self.key, article)
+                return "shipped"
+            self.node.refuse_cancel()  # No cancel may interrupt the refund.
         except (GaveUp, CallCancelled):
             # Each later attempt gets here too, and no cancel interrupts the refund.
             # The courier's answer may have been lost, so only the courier knows whether the parcel has left.
-            if self.node.step("revoke", courier.revoke, self.key):
-                payment.ask(Payment.refund)
-                return "refunded"
-        return "shipped"
+            if not self.node.step("revoke", courier.revoke, self.key):
+                return "shipped"
+        payment.ask(Payment.refund)
+        return "refunded"
+
+    def _is_approved(self, article: str, cents: int) -> bool:
+        """Wait up to three days for the manager. The order leaves its process meanwhile."""
+        self.node.step("request approval", manager.request_approval, self.key, article, cents)
+        return self.node.wait_for("approval", bool, timeout="3d") or False
 
 
 def main() -> None:
@@ -77,7 +86,7 @@ def main() -> None:
         print("the book is", book.ask(Order.place, "book", 1200, patience=3600.0))
 
         piano = cluster.actor_named("order", Order, key=uuid.uuid4()).using(timeout=60)
-        print("the piano is", piano.ask(Order.place, "piano", 90_000, patience=1.0))
+        print("the piano is", piano.ask(Order.place, "piano", 45_000, patience=1.0))
 
         key = uuid.uuid4()
         sofa = cluster.actor_named("order", Order, key=key).using(timeout=60)
@@ -86,6 +95,13 @@ def main() -> None:
             time.sleep(0.1)  # an earlier cancel would leave nothing to refund
         sofa.cancel(message_id="place")
         print("the sofa is cancelled and", status.get())
+
+        ring = cluster.actor_named("order", Order, key=uuid.uuid4()).using(message_id="place", timeout=60)
+        status = ring.submit(Order.place, "ring", 90_000, patience=3600.0)
+        while not ring.waiting_for():
+            time.sleep(0.1)
+        ring.signal("approval", True)
+        print("the ring is approved and", status.get())
 
 
 if __name__ == "__main__":

@@ -15,8 +15,8 @@ def actors() -> Iterator[LocalActors]:
         yield actors
 
 
-def place(actors: LocalActors, article: str = "book", cents: int = 1200) -> None:
-    actors.actor_named("order", Order, key=7).tell(Order.place, article, cents, patience=3600.0)
+def place(actors: LocalActors, article: str = "book", cents: int = 1200, message_id: str = "place") -> None:
+    actors.actor_named("order", Order, key=7).using(message_id=message_id).tell(Order.place, article, cents, patience=3600.0)
 
 
 def check(actors: LocalActors, status: str, balance: Balance) -> None:
@@ -26,7 +26,7 @@ def check(actors: LocalActors, status: str, balance: Balance) -> None:
 
 def test_an_order_is_charged_once_and_shipped(actors: LocalActors) -> None:
     place(actors)
-    place(actors)
+    place(actors, message_id="repeat")
     check(actors, "shipped", Balance(charged=1200))
 
 
@@ -54,6 +54,28 @@ def test_a_cancelled_order_is_refunded_through_a_takeover(actors: LocalActors) -
     with actors.cancel_after(Payment.charge), actors.repeat_after("revoke"):
         place(actors)
     check(actors, "refunded", Balance(charged=1200, refunded=1200))
+
+
+@pytest.mark.parametrize(("approved", "status", "refunded"), [(True, "shipped", 0), (False, "refunded", 90_000)])
+def test_a_large_order_waits_for_the_manager(actors: LocalActors, approved: bool, status: str, refunded: int) -> None:
+    order = actors.actor_named("order", Order, key=7).using(message_id="place")
+    place(actors, "ring", 90_000)
+    actors.advance("2d")
+    assert [wait.name for wait in order.waiting_for()] == ["approval"]
+    order.signal("approval", approved)
+    check(actors, status, Balance(charged=90_000, refunded=refunded))
+
+
+def test_a_large_order_is_refunded_after_three_days_without_an_answer(actors: LocalActors) -> None:
+    place(actors, "ring", 90_000)
+    actors.advance("3d")
+    check(actors, "refunded", Balance(charged=90_000, refunded=90_000))
+
+
+def test_a_customer_can_cancel_while_the_manager_decides(actors: LocalActors) -> None:
+    place(actors, "ring", 90_000)
+    actors.actor_named("order", Order, key=7).cancel(message_id="place")
+    check(actors, "refunded", Balance(charged=90_000, refunded=90_000))
 
 
 def test_a_lost_reply_of_the_bank_is_retried_with_the_same_key(monkeypatch: pytest.MonkeyPatch) -> None:
