@@ -116,10 +116,17 @@ class NodeWaitRun:
         return result
 
     def _result_of(self, wait: NodeWaitStart, controls: WaitControls) -> object:
+        result = None
         try:
-            outcome = wait.reply.get()
+            result = self._read_outcome(wait, controls)
         finally:
-            self._call.waited = max(self._call.waited, wait.ended_after)
+            # A dropped value doesn't move `now`. Another branch could read that time, which a later attempt no longer finds.
+            if result is not _AGAIN:
+                self._call.waited = max(self._call.waited, wait.ended_after)
+        return result
+
+    def _read_outcome(self, wait: NodeWaitStart, controls: WaitControls) -> object:
+        outcome = wait.reply.get()
         if wait.wanted.target is not None:
             return outcome.data.decode()
         if outcome.target == DROPPED:
