@@ -116,7 +116,7 @@ WAGTAIL: Final = "tests/features/django/test_wagtail.py"
 SICK_HOST: Final = "tests.chaos.celery_tasks.sick_host"
 WORLDS: Final = (
     *("raft", "publish", "state", "clients", "tasks", "actors", "keys", "asks"),
-    *("steps", "finish", "refunds", "strict", "rows", "membership", "founding", "joining", "cache"),
+    *("steps", "finish", "refunds", "strict", "waits", "rows", "membership", "founding", "joining", "cache"),
 )
 
 PARTS: Final = (

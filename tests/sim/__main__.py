@@ -6,7 +6,7 @@ Each seed runs in these worlds: `raft` (elections, replication, quorum changes, 
 `actors` (actors that the cluster runs, with their turns, mailboxes and outbox), `keys` (an actor for each key, and timers),
 `asks` (actors that wait for each other), `steps` (messages that run again), `finish` (orders that must end),
 `refunds` (orders that undo their work, give up or are cancelled), `strict` (the same in strict classes, whose code changes),
-`rows` (a key's rows and their followers), `membership` (gossip),
+`waits` (calls that sleep and wait for signals), `rows` (a key's rows and their followers), `membership` (gossip),
 `founding` (identical replicas with partial DNS answers), `joining` (their replacement) and `cache`.
 A failing seed prints the end of its trace and the command that repeats it; `--smaller` removes faults as long as the seed still fails.
 At the end, a campaign counts how often each feature occurred, and fails if one never did in 1000 seeds.
@@ -35,7 +35,7 @@ from tests.sim.raft_world import RaftWorld, size_of
 from tests.sim.registers import Registers
 from tests.sim.rows import world as row_world
 from tests.sim.smaller import smaller
-from tests.sim.state import actor_world, ask_world, finish_world, key_world, refund_world, step_world, strict_world, task_world
+from tests.sim.state import actor_world, ask_world, finish_world, key_world, refund_world, step_world, strict_world, task_world, wait_world
 from tests.sim.state import world as state
 from tests.sim.state.clients import ClientWorld
 
@@ -51,6 +51,7 @@ ON_RAFT = {
     "finish": finish_world.FinishWorld,
     "refunds": refund_world.RefundWorld,
     "strict": strict_world.StrictWorld,
+    "waits": wait_world.WaitWorld,
     "joining": joining_world.JoiningWorld,
 }
 WITHOUT_RAFT = {"cache": cache_world.world_of, "founding": founding_world.FoundingWorld, "rows": row_world.RowWorld}
@@ -67,6 +68,7 @@ WORLDS = (
     "finish",
     "refunds",
     "strict",
+    "waits",
     "rows",
     "membership",
     "founding",
@@ -81,6 +83,7 @@ SIZES = {
     "finish": key_world.size_of,
     "refunds": key_world.size_of,
     "strict": key_world.size_of,
+    "waits": key_world.size_of,
     "rows": lambda seed: row_world.NODES,
     "tasks": task_world.size_of,
     "cache": cache_world.size_of,
@@ -101,6 +104,7 @@ EVERY = {
     "finish": 7,
     "refunds": 7,
     "strict": 7,
+    "waits": 7,
     "rows": 3,
 }
 REPORT_EVERY = 15.0  # seconds

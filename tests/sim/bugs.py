@@ -33,6 +33,7 @@ from tests.sim.state.refund_bugs import REFUND_BUGS
 from tests.sim.state.step_bugs import STEP_BUGS
 from tests.sim.state.strict_bugs import STRICT_BUGS
 from tests.sim.state.task_bugs import TASK_BUGS
+from tests.sim.state.wait_bugs import WAIT_BUGS
 
 
 def vote_not_persisted() -> Patch:
@@ -413,6 +414,7 @@ ALL_BUGS = (
     | FINISH_BUGS
     | REFUND_BUGS
     | STRICT_BUGS
+    | WAIT_BUGS
     | ROW_BUGS
     | FOUNDING_BUGS
     | JOINING_BUGS

@@ -341,6 +341,15 @@ STRICT = {
     "giving up": (*REFUNDS["giving up"], "steps out of attempts", "pauses outside the process"),
     "deploys": ("attempts of the bad version", "changed paths", "old sides of the patch", "new sides of the patch"),
 }
+WAITS = {
+    "actors": ("calls of keys", "calls of named actors", "calls in threads", "calls in coroutines", "messages ended"),
+    "waits": ("sleeps", "values", "timeouts", "values after a timeout", "races", "gathers", "waits begun again"),
+    "leaving": ("calls that left", "calls that stayed", "callers that left", "outcomes while leaving", "asks timed out"),
+    "signals": ("early signals", "double signals", "unfit signals", "late signals", "values dropped"),
+    "answers": ("signals stored", "signals too_late", "signals unknown", "signals of actors", "cancels of actors"),
+    "cancels": ("messages removed", "calls cancelled"),
+    "faults": (*FINISH["faults"], "nodes cut off", "snapshots with open waits"),
+}
 ROWS = {
     "rows": ("appends", "puts", "deletes", "clears", "gets", "ranges", "steps of sweeps"),
     "calls": ("calls after changes of their turn", "calls failed", "keys deleted by a call", "keys deleted by an operator"),
@@ -368,6 +377,7 @@ def groups(world: str) -> Iterator[tuple[str, tuple[str, ...]]]:
         "finish": FINISH,
         "refunds": REFUNDS,
         "strict": STRICT,
+        "waits": WAITS,
         "rows": ROWS,
         "actors": ACTORS,
         "keys": KEYS,

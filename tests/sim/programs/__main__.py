@@ -19,8 +19,9 @@ from typing import Final
 from tests.sim.programs.check import IS_0_9, record, released_programs, runs_of, runs_with_finish
 from tests.sim.programs.grammar import programs
 from tests.sim.programs.strict_grammar import converted_programs, strict_programs
+from tests.sim.programs.waiting_grammar import waiting_programs
 
-SETS: Final = {"finish": programs, "strict": strict_programs, "converted": converted_programs}
+SETS: Final = {"finish": programs, "strict": strict_programs, "converted": converted_programs, "waiting": waiting_programs}
 
 
 def main() -> int:
@@ -35,7 +36,9 @@ def main() -> int:
     if options.record:
         record()
         return 0
-    listed = released_programs() if IS_0_9 else SETS[options.set]() if options.set else [*programs(), *strict_programs()]
+    listed = (
+        released_programs() if IS_0_9 else SETS[options.set]() if options.set else [*programs(), *strict_programs(), *waiting_programs()]
+    )
     chosen = [each for each in listed if each.id.startswith(tuple(options.ids))]
     counts: Counter[str] = Counter()
     for program in chosen:

@@ -7,7 +7,7 @@ import json
 from collections.abc import Callable, Iterator
 from functools import cache
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from coterie.proto.formats import NEWEST_FORMAT
 from tests.sim.programs import strict_oracle
@@ -18,7 +18,8 @@ from tests.sim.programs.world import MAX_ATTEMPTS, Fault, World
 RECORDING: Final = Path(__file__).parents[2] / "data" / "program_endings.json"
 MAX_POINTS: Final = 10  # commits. Only endless retries have many more
 MAX_STRICT_POINTS: Final = 16  # A strict message also commits each failed try.
-CRASHES: Final = {"crash": 1, "loss": 1, "cancel and crash": 1, "two crashes": 2}
+MAX_WAITING_POINTS: Final = 10  # The later commits of a program that waits only retry its last step.
+CRASHES: Final = {"crash": 1, "loss": 1, "cancel and crash": 1, "two crashes": 2, "signals and crash": 1}
 IS_0_9: Final = NEWEST_FORMAT == 12
 
 
@@ -28,13 +29,15 @@ class Run(NamedTuple):
 
     def again(self) -> Run:
         program = self.world.program
-        return _judge_of(program)(World(program, self.world.fault).run())
+        return _judge_of(program)(type(self.world)(program, self.world.fault).run())
 
     def __str__(self) -> str:
         world = self.world
         attempts = (f"{number}. {attempt}" for number, attempt in enumerate(world.attempts, 1))
         deployed = ["is replaced by", world.program.after_deploy.source] if world.program.deployed else []
-        return "\n".join([f"program {world.program.id} with {world.fault}: {self.violation}", world.program.source, *deployed, *attempts])
+        signals = [f"gets the signals {world.program.signals}"] if world.program.signals else []
+        title = f"program {world.program.id} with {world.fault}: {self.violation}"
+        return "\n".join([title, world.program.source, *deployed, *signals, *attempts])
 
 
 def released_programs() -> list[Program]:
@@ -60,6 +63,9 @@ def _ending_on_0_9() -> set[str]:
 
 def runs_of(program: Program, stride: int = 1, judge: Callable[[World], Run] | None = None) -> Iterator[Run]:
     """Run it without a fault, and then with one of every `stride` faults."""
+    if program.signals is not None:
+        yield from _waiting_runs(program, stride)
+        return
     judge = judge or _judge_of(program)
     first = World(program, Fault()).run()
     yield judge(first)
@@ -78,6 +84,30 @@ def runs_of(program: Program, stride: int = 1, judge: Callable[[World], Run] | N
         yield judge(World(program, fault).run())
 
 
+def _waiting_runs(program: Program, stride: int) -> Iterator[Run]:
+    # Version 0.9.0 imports this module too, and lacks what that world needs.
+    from tests.sim.programs.waiting_world import SIGNAL_FAULTS, WaitingWorld
+
+    first = WaitingWorld(program, Fault()).run()
+    yield _judged_with_waits(first)
+    kinds = ["crash", "loss", "stop", "cancel", "earlier cancel", "cancel and crash", "two crashes"]
+    kinds += SIGNAL_FAULTS if 'expect("a"' in program.text else ()
+    faults = [Fault(kind, number + 1) for kind in kinds for number in range(min(first.commits, MAX_WAITING_POINTS))]
+    if program.is_async:
+        faults.append(Fault("timeout", 11))
+    for fault in [Fault("bug", 1), Fault("bug", 2), *faults][int(program.id, 16) % stride :: stride]:
+        yield _judged_with_waits(WaitingWorld(program, fault).run())
+
+
+def _judged_with_waits(world: Any) -> Run:
+    found = [*world.violations(), *strict_oracle.violations(world.attempts, CRASHES.get(world.fault.kind, 0))]
+    if not world.endings:
+        found.append("no end: the message is retried for ever, or hangs")
+    if any(attempt.has_departed for attempt in world.attempts):
+        found.append("false alarm: an attempt has failed with PathChanged")
+    return Run(world, found[0] if found else "")
+
+
 def runs_with_finish(program: Program, stride: int = 1) -> Iterator[Run]:
     """Run a program with `finish=True`, but judge it by the strict rules."""
     if "attempts=" not in program.text and "patched(" not in program.text + program.deployed:  # These need the strict rules.
@@ -85,6 +115,8 @@ def runs_with_finish(program: Program, stride: int = 1) -> Iterator[Run]:
 
 
 def _judge_of(program: Program) -> Callable[[World], Run]:
+    if program.signals is not None:
+        return _judged_with_waits
     return judged_strictly if program.is_strict else _judged
 
 

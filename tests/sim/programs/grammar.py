@@ -43,16 +43,21 @@ SERVICES: Final = {
 }
 
 
+Script = tuple[tuple[float, int | str], ...]  # Each signal has its time in seconds, and its value.
+
+
 class Program(NamedTuple):
     text: str
     is_async: bool
     is_strict: bool = False
     deployed: str = ""  # The text that replaces `text` at the fault of a run, if any.
     may_depart: bool = False  # Whether a retry may take another path, by chance or through its deploy.
+    signals: Script | None = None  # The signals for the wait "a". It is None unless the program is in `waiting_grammar`.
 
     @property
     def id(self) -> str:
-        return hashlib.sha256((self.source + self.deployed + "strict" * self.is_strict).encode()).hexdigest()[:8]
+        signals = "" if self.signals is None else repr(self.signals)
+        return hashlib.sha256((self.source + self.deployed + "strict" * self.is_strict + signals).encode()).hexdigest()[:8]
 
     @property
     def after_deploy(self) -> Program:

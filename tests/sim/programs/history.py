@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 class Span:
     """A wait, or a block around waits. Its times count the events of the run."""
 
-    kind: str  # "step", "ask", "guard", "patch" or "block"
+    kind: str  # "step", "ask", "guard", "patch", "sleep", "wait_for" or "block"
     name: str
     occurrence: int  # of that name in its attempt
     parent: Span | None
@@ -21,6 +21,7 @@ class Span:
     has_worked: bool = False  # this attempt has called the step's function, or has sent the ask to its callee
     attempts: int = 0  # The option of a step, or 0 without it.
     failures: int = 0  # The unexpected errors of a step's function in this attempt.
+    now: int = 0  # `self.node.now()` at its end, in Unix milliseconds. Only the programs that sleep or wait for signals read it.
 
     @property
     def place(self) -> tuple[str, str, int]:

@@ -72,6 +72,8 @@ def _omissions(attempt: Attempt, moment: float, begun: dict[object, Span], bound
         outcome = met[place].outcome if place in met else "nothing"
         if outcome != span.outcome and (span.outcome, outcome) != ("False", "nothing"):  # Older code may lack a patch that was False.
             yield f"other outcome: …, but {span} has given {outcome} in place of {span.outcome}"
+        elif place in met and met[place].now != span.now and outcome != "CancelledError":
+            yield f"other time: …, but now() after {span} differs by {met[place].now - span.now} ms"
     # The method itself decides when it stops a wait, or asks for a patch.
     order = [place for place, span in bound.items() if span.outcome != "CancelledError" and span.kind != "patch"]
     if order != [place for place in met if place in order]:

@@ -32,6 +32,7 @@ from tests.sim.programs.process import Process
 
 ORDER: Final = Party("order", "1")
 CALLEE: Final = "callee"
+CALLEE_SLEEP: Final = 100.0  # The callee "sleeps" answers after so many seconds.
 MAX_ATTEMPTS: Final = 12  # after which a message counts as endless
 HORIZON: Final = 1000.0  # the same in seconds
 EPOCH: Final = 1_800_000_000
@@ -52,6 +53,8 @@ class Fault(NamedTuple):
     - timeout: the class has a `timeout`, which is the number.
     - bug: the method raises at its end, outside any wait. Here the number says how often.
 
+    `waiting_world` adds signals and a cancel that arrive just before the commit.
+
     The deploy of a program happens together with the fault.
     """
 
@@ -70,7 +73,7 @@ class Plain(ClusterActor[int]):
     state = 0
 
     def on_receive(self, message: str) -> None:
-        with Calls(World.current, self.node).attempting() as method:
+        with World.current.calls(World.current, self.node).attempting() as method:
             method()
 
 
@@ -78,7 +81,7 @@ class Async(AsyncClusterActor[int]):
     state = 0
 
     async def on_receive(self, message: str) -> None:
-        with AsyncCalls(World.current, self.node).attempting() as method:
+        with World.current.async_calls(World.current, self.node).attempting() as method:
             await method()
 
 
@@ -86,6 +89,9 @@ class Callee(AsyncClusterActor[int]):
     state = 0
 
     async def on_receive(self, message: str) -> int:
+        if message == "sleeps":
+            await self.node.sleep("callee", CALLEE_SLEEP)
+            return 1
         return await World.current.aserve(self.key, message)
 
 
@@ -149,8 +155,16 @@ class Calls:
             raise
         finally:
             _BLOCK.set(span.parent)
-            if not (self._is_over or self._turn.lost or isinstance(span.error, asks.Aborted | asks.AttemptEnded)):
+            if not (self._is_over or self._turn.lost or self._has_left or isinstance(span.error, asks.Aborted | asks.AttemptEnded)):
                 span.ended = next(self._world.events)
+                span.now = self._time()
+
+    @property
+    def _has_left(self) -> bool:
+        return self._world.program.is_strict and self._turn.has_left
+
+    def _time(self) -> int:
+        return 0
 
     def refuse_cancel(self) -> None:
         with self.watch("refuse_cancel", "guard"):
@@ -266,6 +280,9 @@ class World:
     """
 
     current: ClassVar[World]
+    max_attempts: ClassVar[int] = MAX_ATTEMPTS
+    calls: ClassVar[type[Calls]] = Calls
+    async_calls: ClassVar[type[AsyncCalls]] = AsyncCalls
 
     def __init__(self, program: Program, fault: Fault) -> None:
         self.program = self.code = program
@@ -359,11 +376,12 @@ class World:
 
     # -- the node ---------------------------------------------------------------------------------------------------------------
 
-    def _do(self, command: Any) -> None:
+    def _do(self, command: Any) -> Any:
         self.node.clock.now = self.node.clock.began + round(self.loop.time() * 1000)
         self.node.entry += 1
-        self.node.do(command)
+        result = self.node.do(command)
         self._take_grants()
+        return result
 
     def _start_worker(self, name: str) -> None:
         self.node.lock(name, KEYS)
@@ -407,8 +425,8 @@ class World:
             self._message_ended(attempt.ending)
         elif commit.ending == "retry":
             attempt.ending = "retry"
-            self.loop.after(PAUSE * len(self.attempts), self._do, RetryActor(*ORDER))
-        if len(self.attempts) >= MAX_ATTEMPTS and commit.ending:
+            self._plan_retry()
+        if len(self.attempts) >= self.max_attempts and commit.ending:
             self._end()
         if fault == "upgrade":
             self.format = NEWEST_FORMAT
@@ -420,6 +438,9 @@ class World:
             process.stop()
         elif fault.startswith("cancel"):
             self._cancel()
+
+    def _plan_retry(self) -> None:
+        self.loop.after(PAUSE * len(self.attempts), self._do, RetryActor(*ORDER))
 
     def _message_ended(self, ending: str) -> None:
         self.endings.append(ending)

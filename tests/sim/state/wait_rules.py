@@ -1,0 +1,266 @@
+"""Checks the promises of sleeps and signals.
+
+The model follows the commands in the log, the mailboxes, and what the methods see. It reads the node's waits only to find one that oversleeps.
+"""
+
+from __future__ import annotations
+
+import itertools
+import json
+import math
+from bisect import bisect_left
+from collections import defaultdict
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from typing import Any
+
+from coterie.actors.errors import AlreadyApplied, HandlerFailed
+from coterie.state.commands import Command, Result, Stepped
+from coterie.state.durable.asks import Party
+from coterie.state.durable.commands import TIMED_WAITS, Checkpoint, EventKind, FireTimers, Got, KeyCommit, Message, NodeWait
+from coterie.state.durable.repairs import SignalMessage, SignalOutcome
+from coterie.state.durable.tombstones import removed_at
+from tests.sim.state.key_rules import Place, mailbox_of
+from tests.sim.state.step_rules import StepTruth
+from tests.sim.waiting import Begun, Moment, Stored, expected_value, has_news, is_away, leftovers
+
+Diary = list[list[Any]]  # Each stage of an attempt adds its outcome and `self.node.now()`.
+
+
+class Kind(Enum):
+    SLEEP = auto()
+    WAIT_FOR = auto()
+    STEP = auto()
+    ASK = auto()
+    SIGNAL = auto()
+    CANCEL = auto()
+
+
+@dataclass(eq=False)
+class Act:
+    """One wait in the plan of a message."""
+
+    kind: Kind
+    name: str
+    seconds: float | None = None  # The duration or the timeout.
+    other: Case | None = None  # The callee's message, or the target of a signal or a cancel.
+    value: int | str = 0  # The value that a signal sends.
+    failures: int = 0  # The failures of a step that are still to come.
+    has_started: bool = False  # Whether some attempt has reached it.
+    is_over: bool = False  # Whether some attempt has got past its stage.
+
+
+@dataclass
+class Stage:
+    """Some acts that run at once. In a race, the first one to end stops the others."""
+
+    acts: list[Act]
+    is_race: bool = False
+
+
+@dataclass(eq=False, repr=False)
+class Case:
+    """A message, with its plan and with what the model knows about it."""
+
+    value: int
+    place: Place
+    plan: list[Stage] = field(default_factory=list)
+    undo: list[Stage] = field(default_factory=list)  # These stages follow `CallCancelled`.
+    failures: int = 0  # So many further attempts fail at their end.
+    held_for: Act | None = None  # Its signals are held back until this ask of its caller is over.
+
+    has_arrived: bool = False
+    is_removed: bool = False
+    has_worked: bool = False
+    booked: Diary | None = None
+    bound: Diary = field(default_factory=list)  # The longest diary that work has followed.
+    ids: set[bytes] = field(default_factory=set)  # The ids of its stored node waits.
+    # These hold the beginnings and the signals by name, and the results by name and occurrence.
+    begun: defaultdict[str, list[Begun]] = field(default_factory=lambda: defaultdict(list))
+    signals: defaultdict[str, list[Stored]] = field(default_factory=lambda: defaultdict(list))
+    results: dict[tuple[str, int], object] = field(default_factory=dict)
+
+    @property
+    def has_ended(self) -> bool:
+        return self.is_removed or self.booked is not None
+
+    @property
+    def acts(self) -> list[Act]:
+        return [act for stage in self.plan for act in stage.acts]
+
+    def __repr__(self) -> str:
+        return f"<{self.value} to {self.place}>"
+
+
+class WaitTruth(StepTruth):
+    """The committed history of all cases."""
+
+    def __init__(self, world: Any) -> None:
+        super().__init__(world)
+        self.cases: dict[int, Case] = {}
+        self.by_ticket: dict[bytes, Case] = {}
+        self._by_seq: dict[tuple[Place, int], Case] = {}
+        self._waiting: set[Case] = set()  # The cases in the mailboxes, after the previous command.
+        self._left: dict[Place, Got] = {}  # The waits for which each key has last left its process.
+        self._fired: list[int] = []  # The times of all `FireTimers`.
+        self._ranks = itertools.count()
+
+    def _moment(self) -> Moment:
+        return Moment(next(self._ranks), self.state.actors.clock.milliseconds)
+
+    # -- the log ------------------------------------------------------------------------------------------------------------------
+
+    def _append(self, index: int, topic: str, data: bytes, message_id: str | None, headers: dict[str, str] | None) -> None:
+        self._kernel.fail(f"once: {data!r} has become a dead letter: {headers}")
+
+    def _apply(self, record: bytes, new: bool) -> None:
+        before = self.state
+        super()._apply(record, new)
+        actors = self.state.actors
+        self._kernel.seen["snapshots with open waits"] += self.state is not before and any(actors.waits.values())
+        self._waiting.clear()
+        for place in self._world.places:
+            for message in mailbox_of(self.state, place) if place[0] in actors else ():
+                self._note_mail(place, message)
+        for place, waiting in self._left.items():
+            if is_away(actors, Party(*place)) and has_news(actors, Party(*place), waiting):
+                self._kernel.fail(f"asleep: {place} stays away, although its call can continue")
+
+    def _note_mail(self, place: Place, message: Message) -> None:
+        if removed_at(message):
+            case = self._by_seq[place, message.seq]
+            self._kernel.seen["messages removed"] += not case.is_removed
+            case.is_removed = True
+            return
+        case = self.cases[int(message.data)]
+        if (place, message.seq) not in self._by_seq:
+            self._kernel.require(not case.has_arrived, f"once: {case} arrives again")
+            self._by_seq[place, message.seq] = case
+            case.has_arrived = True
+        self._waiting.add(case)
+
+    def _applied(self, command: Command, result: Result) -> None:
+        if isinstance(command, FireTimers):
+            self._fired.append(self.state.actors.clock.milliseconds)
+        elif isinstance(command, SignalMessage):
+            self._kernel.require(isinstance(result, Stepped), f"answer: {command} gets {result}")
+            self._kernel.seen[f"signals {result.text}"] += 1
+            self._take_signal(self.by_ticket[command.ticket], command.name, command.data, SignalOutcome(result.text))
+
+    def _take_signal(self, case: Case, name: str, data: bytes, answer: SignalOutcome | None = None) -> None:
+        kernel = self._kernel
+        signals = case.signals[name]
+        has_value = any(isinstance(each.value, int) for each in signals)
+        if case not in self._waiting:
+            kernel.require(answer is not SignalOutcome.STORED, f"answer: {case} is in no mailbox, but has stored a signal")
+            return
+        kernel.require(answer in (None, SignalOutcome.STORED) or has_value, f"answer: {case} waits, but its signal is {answer}")
+        signal = Stored(self._moment(), json.loads(data))
+        signals.append(signal)
+        kernel.seen["early signals"] += not case.begun[name]
+        kernel.seen["late signals"] += any(each.due <= signal.at.time for each in case.begun[name])
+        kernel.seen["double signals"] += has_value
+        kernel.seen["unfit signals"] += isinstance(signal.value, str)
+
+    def _stored(self, place: Place, commit: Checkpoint | KeyCommit) -> None:
+        seen = self._kernel.seen
+        if commit.state is not None:
+            self._book(place, json.loads(commit.state))
+        for wait in commit.notes.waits if commit.notes else ():
+            self._begin(self._by_seq[place, wait.seq], wait)
+        if commit.notes is None or (waiting := commit.notes.waiting) is None:
+            return
+        if isinstance(commit, KeyCommit) and commit.ending:
+            self._left[place] = waiting
+            seen["calls that left"] += 1
+            seen["callers that left"] += bool(list(self.state.actors.asks.edges(Party(*place))))
+            seen["outcomes while leaving"] += not is_away(self.state.actors, Party(*place))
+        else:
+            seen["calls that stayed"] += 1
+
+    def _begin(self, case: Case, wait: NodeWait) -> None:
+        seen = self._kernel.seen
+        if wait.id in case.ids:
+            seen["waits begun again"] += 1
+            for each in (each for each in self.state.actors.waits.of(Party(*case.place)) if each.id == wait.id):
+                self._kernel.require(each.due <= case.begun[wait.name][-1].due, f"late: {each} has lost its first due time")
+            return
+        case.ids.add(wait.id)
+        if wait.dropped:
+            seen["values dropped"] += 1
+        elif wait.kind in TIMED_WAITS:
+            case.begun[wait.name].append(Begun.of(wait, self._moment()))
+        else:
+            seen[f"{wait.kind}s of actors"] += 1
+            if wait.kind is EventKind.SIGNAL:
+                self._take_signal(self.by_ticket[wait.target.ticket], wait.name, wait.target.data)
+
+    def _book(self, place: Place, ledger: list[tuple[int, Diary]]) -> None:
+        kernel = self._kernel
+        before = self._booked[place]
+        self._booked[place] = [value for value, _ in ledger]
+        kernel.require(self._booked[place][: len(before)] == before, f"once: {place} has lost bookings")
+        for value, diary in ledger[len(before) :]:
+            case = self.cases[value]
+            kernel.require(not case.has_ended, f"once: {case} ends again")
+            kernel.require(diary[: len(case.bound)] == case.bound, f"replay: {case} ends with {diary}, after work on {case.bound}")
+            kernel.seen["messages ended"] += 1
+            case.booked = diary
+            self._waiting.discard(case)
+
+    # -- the application ----------------------------------------------------------------------------------------------------------
+
+    def work_follows(self, case: Case, diary: Diary) -> None:
+        """Check what an attempt has seen before the function of a step."""
+        case.has_worked = True
+        shorter, case.bound = sorted((case.bound, diary), key=len)
+        if case.bound[: len(shorter)] != shorter:
+            self.report(f"replay: {case} works on both {shorter} and {case.bound}")
+
+    def got(self, case: Case, act: Act, occurrence: int, result: object, now: int) -> None:
+        """Check the result of a node wait. `now` is `self.node.now()` in milliseconds."""
+        if (first := case.results.setdefault((act.name, occurrence), result)) != result:
+            self.report(f"replay: {act.name} of {case} gives {result!r} after {first!r}")
+        if act.other is not None:
+            return
+        begun = case.begun[act.name][occurrence]
+        if act.kind is Kind.SLEEP:
+            self._kernel.seen["sleeps"] += 1
+        else:
+            self._kernel.seen["timeouts" if result is None else "values after a timeout" if occurrence else "values"] += 1
+        if result != expected_value(begun, case.signals[act.name]):
+            self.report(f"signal: {act.name} of {case} gives {result!r} for {begun} and {case.signals[act.name]}")
+        if result is None and min(now, self._world.wall() * 1000 + 1) < begun.due:
+            self.report(f"early: {act.name} of {case} is due at {begun.due}, but has ended at {now}")
+
+    def slept(self, case: Case, act: Act, now: int) -> None:
+        """Check that a sleep without other branches has ended with the first chance."""
+        (begun,) = case.begun[act.name]
+        place = bisect_left(self._fired, begun.due)
+        if now > (self._fired[place] if place < len(self._fired) else math.inf):
+            self.report(f"late: {act.name} of {case} is due at {begun.due}, but has ended at {now}")
+
+    def alerted(self, text: str, key: str) -> None:
+        if "has dropped" not in text:
+            self.report(f"alert: an actor {text}")
+
+    def answered(self, process: str, place: Place, value: int, asks: bool, answer: Any) -> None:
+        case = self.cases[value]
+        if answer.error is None:
+            self._kernel.require(case.booked is not None if asks else case.has_arrived, f"reply: that for {case} comes too soon")
+        elif isinstance(answer.error, HandlerFailed | AlreadyApplied):
+            self._kernel.require(case.is_removed, f"reply: {case} gets {answer.error!r}")
+
+    # -- the end ------------------------------------------------------------------------------------------------------------------
+
+    def unfinished(self) -> str:
+        return f"{sorted(self._waiting, key=lambda case: case.value)} have not ended" if self._waiting else ""
+
+    def finish(self) -> None:
+        kernel = self._kernel
+        for case in self.cases.values():
+            kernel.require(case.has_ended == case.has_arrived, f"once: {case} is gone, and has never ended")
+            kernel.require(not (case.is_removed and (case.has_worked or case.ids)), f"once: {case} has begun, but was removed")
+        left = leftovers(self.state.actors)
+        kernel.require(not left, f"rows: all messages have ended, but {left} remain")
+        kernel.require(not self.state.actors.asks.open, "rows: all messages have ended, but asks are open")

@@ -1,0 +1,212 @@
+"""The `waits` world: strict keys and named actors that sleep and wait for signals.
+
+It has the runners and the faults of `finish`. Each message follows a plan of sleeps, waits for signals, steps that fail for a while, and
+asks to callees that wait too. Coroutines race and gather these. Actors signal and cancel other messages. Two versions of the code run side
+by side, with different times. Signals come early, twice, with values that don't fit, while the call is leaving, around the timeout and late.
+
+`wait_rules` checks that each message ends once, and that no key stays away although it has an outcome or a cancel. A sleep keeps its first
+due time. The first value that fits counts if the node has stored it before the timeout. All attempts see the same values and the same
+`now`, and no waits or signals remain at the end. `wait_bugs.py` has the deliberate bugs.
+
+Restores, requeues, wrong clocks and the limits of signals are not covered. `make sim` runs this world for every seventh seed.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Collection
+from contextlib import ExitStack
+from functools import partial
+from typing import Any
+from unittest import mock
+
+from coterie.durable.definition import CallOptions
+from coterie.durable.turns import pauses
+from coterie.durable.turns.strict import idling
+from coterie.proto.formats import FORMAT_14
+from coterie.state.durable.commands import ticket_of
+from coterie.state.durable.repairs import CancelMessage, SignalMessage
+from tests.sim.state.actor_world import CLUSTER_FAULTS, NODE_FAULTS, PROCESS_FAULTS
+from tests.sim.state.ask_world import AskWorld
+from tests.sim.state.blocking import blocking
+from tests.sim.state.finish_actors import TIMEOUT
+from tests.sim.state.finish_world import BACKOFF, LONGEST_PAUSE, FinishHost, FinishProcess
+from tests.sim.state.key_rules import Place
+from tests.sim.state.key_world import size_of
+from tests.sim.state.node import StateNode
+from tests.sim.state.wait_actors import AsyncWaiter, BlockingWaiter
+from tests.sim.state.wait_rules import Act, Case, Kind, Stage, WaitTruth
+
+SECONDS = (0.0, 0.01, 0.03, 0.1, 0.3, 0.6, 1.5)  # The durations of sleeps, and the timeouts of waits for signals.
+KINDS = (*[Kind.WAIT_FOR] * 4, *[Kind.SLEEP] * 2, *[Kind.ASK] * 2, Kind.STEP, Kind.SIGNAL, Kind.SIGNAL, Kind.CANCEL)
+REMINDER = 0.5  # A wait without a timeout gets a further signal after at most so many seconds.
+
+
+class WaitHost(FinishHost):
+    def _queue(self) -> None:
+        # A real engine begins the format before its first commit, unlike our stand-in.
+        if self.has_format_14:
+            super()._queue()
+        else:
+            self._thread.after(0.05, self._queue)
+
+
+class WaitProcess(FinishProcess):
+    def _add(self, name: str, host: Callable[[Any, str], Any]) -> None:
+        super()._add(name, WaitHost)
+
+    def _content(self, message: int | str) -> object:
+        return message
+
+
+class WaitWorld(AskWorld):
+    """One run. An actor asks only those that follow it in `places`, so there are no circles."""
+
+    fault_seconds = 3.0
+    healing_time = 120.0
+    is_upgrading = False
+
+    def __init__(self, seed: int, nodes: int = 3, faults: Collection[str] = ()) -> None:
+        super().__init__(seed, nodes)
+        random = self.kernel.random
+        names = random.choice(("k", "ka", "ka", "kl"))
+        self.classes = {name: (random.choice((AsyncWaiter, AsyncWaiter, BlockingWaiter)),) * 2 for name in names}
+        self.options = {name: self._options(name) for name in names}
+        self.patterns = {name: "" for name in names if name == "a"}
+        self.places = [(name, key) for name in names for key in ([""] if name in self.patterns else "pqr")]
+        random.shuffle(self.places)
+        self.upgraded = 0.5
+        self._rolls_back = False
+        self._roots: list[Case] = []
+        self.truth: WaitTruth = WaitTruth(self)
+        possible = (*NODE_FAULTS, *PROCESS_FAULTS, *(CLUSTER_FAULTS if nodes > 1 else ()))
+        self.chaos.use(faults or ("kill", "deploy", *random.sample(possible, random.choice((1, 3, 6)))))
+
+    def _is_async(self, name: str) -> bool:
+        return self.classes[name][0] is AsyncWaiter
+
+    def _options(self, name: str) -> CallOptions:
+        has_limit = self._is_async(name) and self.kernel.chance(0.5)
+        return CallOptions(backoff=BACKOFF, timeout=TIMEOUT if has_limit else None, finish=True, strict=True)
+
+    def run(self) -> None:
+        with ExitStack() as stack:
+            stack.enter_context(blocking())
+            stack.enter_context(mock.patch.object(pauses, "LONGEST_RETRY", LONGEST_PAUSE))
+            if self.kernel.chance(0.8):  # Most waits of a run are so short that their calls would otherwise stay.
+                stack.enter_context(mock.patch.multiple(idling, SHORT=0.01, STAY=0.2, ASK_PATIENCE=0.05))
+            super().run()
+
+    def new_process(self, node: StateNode, name: str) -> WaitProcess:
+        return WaitProcess(node, name)
+
+    def duration(self) -> float:
+        """Return the seconds for a step."""
+        return self.kernel.random.choice((0.002, 0.002, 0.002, 0.03, 0.2)) * self.kernel.between(0.8, 1.0)
+
+    # -- plans --------------------------------------------------------------------------------------------------------------------
+
+    def _new_case(self, place: Place, stages: int) -> Case:
+        kernel = self.kernel
+        case = Case(self.number(), place, failures=kernel.random.choice((0, 0, 0, 1, 2)))
+        self.truth.cases[case.value] = self.truth.by_ticket[_ticket(case)] = case
+        for _ in range(stages):
+            count = kernel.random.choice((1, 1, 2, 3)) if self._is_async(place[0]) else 1
+            stage = Stage([self._new_act(case, count == 1) for _ in range(count)], kernel.chance(0.6))
+            case.plan.append(stage)
+            if count == 1 and stage.acts[0].kind is Kind.WAIT_FOR and kernel.chance(0.4):  # It waits again after a timeout.
+                case.plan.append(Stage([Act(Kind.WAIT_FOR, stage.acts[0].name, kernel.random.choice(SECONDS))]))
+            if kernel.chance(0.6):
+                case.plan.append(Stage([self._new_step()]))
+        case.undo = [Stage([act]) for act in (self._new_step(), Act(Kind.SLEEP, "undo", 0.1), self._new_step())]
+        return case
+
+    def _new_step(self) -> Act:
+        return Act(Kind.STEP, f"step {self.number()}", failures=self.kernel.random.choice((0, 0, 0, 1, 3)))
+
+    def _new_act(self, case: Case, is_alone: bool) -> Act:
+        choice = self.kernel.random.choice
+        kind = choice(KINDS)
+        name = f"{kind.name.lower()} {self.number()}"
+        callees = self.places[self.places.index(case.place) + 1 :]
+        targets = [(each, act) for each in self._roots[-3:] for act in each.acts if act.kind is Kind.WAIT_FOR]
+        if kind is Kind.STEP:
+            return self._new_step()
+        if kind is Kind.ASK and callees:
+            ask = Act(kind, name, choice((None, None, 0.1, 0.7)), self._new_case(choice(callees), 1))
+            ask.other.held_for = ask if is_alone and ask.seconds else None
+            return ask
+        if kind is Kind.SIGNAL and targets:
+            target, act = choice(targets)
+            return Act(kind, act.name, other=target, value=self._new_value())
+        if kind is Kind.CANCEL and self._roots:
+            return Act(kind, name, other=choice(self._roots[-3:]))
+        if kind is Kind.SLEEP:
+            return Act(kind, name, choice(SECONDS))
+        return Act(Kind.WAIT_FOR, name, choice((*SECONDS, None, None)))
+
+    def _new_value(self) -> int | str:
+        return self.number() if self.kernel.chance(0.7) else f"unfit {self.number()}"
+
+    # -- the outside world --------------------------------------------------------------------------------------------------------
+
+    def _client(self) -> None:
+        kernel = self.kernel
+        if self.healing:
+            return
+        kernel.after(kernel.between(0.0, 1.0), self._client)
+        state = self.truth.state
+        if not (self.processes() and self.classes.keys() <= state.actors.keys() and state.format >= FORMAT_14):
+            return
+        case = self._new_case(min(self.target(), self.target(), key=self.places.index), kernel.random.choice((1, 2, 3)))
+        self._roots.append(case)
+        kernel.random.choice(self.processes()).call(case.place, case.value, kernel.chance(0.3))
+        for act in case.acts:
+            if act.kind is Kind.WAIT_FOR and kernel.chance(0.3):
+                kernel.after(kernel.between(0.0, 0.05), partial(self._signal, case, act))
+        if kernel.chance(0.2):
+            kernel.after(
+                kernel.between(0.0, kernel.random.choice((0.05, 1.0))), partial(self._send, CancelMessage(*case.place, _ticket(case)))
+            )
+
+    def note_reached(self, case: Case, act: Act) -> None:
+        """Plan the signals for a wait when the first attempt reaches it."""
+        kernel = self.kernel
+        if act.has_started or act.kind is not Kind.WAIT_FOR:
+            return
+        act.has_started = True
+        for _ in range(0 if case.held_for else kernel.random.choice((0, 1, 1, 2, 3))):
+            near = kernel.random.choice((0.0, idling.PATIENCE, idling.PATIENCE, act.seconds or 0.0, kernel.between(0.0, 1.0)))
+            kernel.after(near + kernel.between(0.0, 0.012), partial(self._signal, case, act))
+        if act.seconds is None:
+            kernel.after(REMINDER, partial(self._remind, case, act))
+
+    def _remind(self, case: Case, act: Act) -> None:
+        # A further signal could wake a call that has missed the first one.
+        if case.has_ended or any(isinstance(each.value, int) for each in case.signals[act.name]):
+            return
+        if case.held_for is None or case.held_for.is_over:
+            self._signal(case, act)
+        self.kernel.after(self.kernel.between(0.1, REMINDER), partial(self._remind, case, act))
+
+    def _signal(self, case: Case, act: Act) -> None:
+        command = SignalMessage(*case.place, act.name, json.dumps(self._new_value()).encode(), ticket=_ticket(case))
+        self._send(command)
+        if self.kernel.chance(0.2):
+            self.kernel.after(self.kernel.between(0.0, 0.3), partial(self._send, command))
+
+    def _send(self, command: CancelMessage | SignalMessage) -> None:
+        if processes := self.processes():
+            self.kernel.random.choice(processes).command(command)
+
+
+def _ticket(case: Case) -> bytes:
+    name, key = case.place
+    return ticket_of(name, str(case.value), key)
+
+
+def run(seed: int, nodes: int = 0, faults: Collection[str] = ()) -> WaitWorld:
+    """Run one seed; raises InvariantViolated if a guarantee is violated."""
+    world = WaitWorld(seed, nodes or size_of(seed), faults)
+    world.run()
+    return world

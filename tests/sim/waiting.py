@@ -1,0 +1,68 @@
+"""The rules of sleeps and signals that the `waits` world and the small programs share.
+
+The expected outcome of a wait follows only from the commands in the log.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from coterie.state.durable.asks import Party
+from coterie.state.durable.commands import Got, Identity, NodeWait
+from coterie.state.durable.journal_entries import journal_key
+from coterie.state.durable.table import ActorTable
+
+
+class Moment(NamedTuple):
+    """When the node has applied something."""
+
+    rank: int  # The ranks order the events of one millisecond.
+    time: int  # The Unix time in milliseconds.
+
+
+class Begun(NamedTuple):
+    """The first stored beginning of a sleep or a `wait_for`."""
+
+    at: Moment
+    due: float  # The Unix time in milliseconds. It is infinite without a timeout.
+
+    @classmethod
+    def of(cls, wait: NodeWait, at: Moment) -> Begun:
+        return cls(at, math.inf if wait.milliseconds is None else at.time + wait.milliseconds)
+
+
+class Stored(NamedTuple):
+    """A signal that the node has stored. Only an integer fits."""
+
+    at: Moment
+    value: int | str
+
+
+def expected_value(begun: Begun, signals: Iterable[Stored]) -> int | None:
+    """Return the result of a `wait_for`, given the signals of its name in their order."""
+    for at, value in signals:
+        if isinstance(value, int):
+            return value if at.rank < begun.at.rank or at.time < begun.due else None
+    return None
+
+
+def is_away(table: ActorTable, party: Party) -> bool:
+    head = table.keyed[party.actor].rows.find(party.key)
+    return head is not None and head.is_away
+
+
+def has_news(table: ActorTable, party: Party, waiting: Got) -> bool:
+    """Return whether a call must continue, because of an outcome or a cancel."""
+    row = journal_key(party.key, waiting.topic, waiting.seq)
+    has_outcome = any(entry.size and entry.id in waiting.ids for entry in table.journals.entries(party.actor, row))
+    rows = table.keyed[party.actor].rows
+    first = next(rows.messages(rows.head(party.key))).message
+    return has_outcome or table.journals.is_cancel_pending(party, Identity.of(first))
+
+
+def leftovers(table: ActorTable) -> list[object]:
+    """Return the open waits, signals and due times, of which an idle cluster has none."""
+    tables = [*table.waits.values(), *table.signals.values(), *(timers.due for timers in table.timers.values())]
+    return [row for rows in tables for _, row in rows.items()]
