@@ -34,10 +34,10 @@ UPGRADES = ({30: FORMAT_11}, {0: FORMAT_12}, {90: FORMAT_12}, {0: FORMAT_11, 300
 
 
 class NotesOf09(tuple[object, ...]):
-    """The fields of `Notes` that 0.9.0 has written. They have no paths."""
+    """The fields of `Notes` that 0.9.0 has written. They have no paths and no waits."""
 
     __slots__ = ()
-    paths = ()
+    paths = waits = waiting = ()
 
 
 class JournalStream(format_10.ActorStream):
