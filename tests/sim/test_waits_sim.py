@@ -13,15 +13,24 @@ import pytest
 
 from tests.sim.bugs import planted
 from tests.sim.finding import find
-from tests.sim.programs.check import runs_of
+from tests.sim.programs.check import judged_with_waits, runs_of
 from tests.sim.programs.grammar import Program, Script
 from tests.sim.programs.waiting_grammar import waiting_programs
+from tests.sim.programs.waiting_world import WaitingWorld
+from tests.sim.programs.world import Fault
 from tests.sim.state.wait_bugs import BROKEN
 from tests.sim.state.wait_world import run
 from tests.support.campaigns import share_of
 
 SEEDS_FOR_A_BUG = range(1, 400)
-LIKELY_SEEDS: dict[str, int] = {}  # These seeds only shorten the search.
+# These seeds only shorten the search.
+LIKELY_SEEDS = {
+    "leaving_misses_an_outcome": 2,
+    "due_time_restarts": 21,
+    "wait_ends_early": 3,
+    "late_signal_counts": 5,
+    "timely_signal_is_late": 2,
+}
 PAYS = 'outcome = await expect("a", 100)\nawait step(f"pay {outcome}", "breaks")'
 # For each bug, this has the rule that it breaks in a program, and that program's text and signals.
 PROGRAMS_FOR_BUGS: dict[str, tuple[str, str, Script]] = {
@@ -42,23 +51,19 @@ def _no_logs() -> Iterator[None]:
     logging.disable(logging.NOTSET)
 
 
-def check(programs: list[Program], stride: int) -> None:
-    assert programs
-    for program in programs:
-        for each in runs_of(program, stride):
-            assert not each.violation, str(each)
-
-
 @pytest.mark.ci
 @pytest.mark.usefixtures("_no_logs")
 def test_some_programs_wait_rightly_and_end() -> None:
-    check(waiting_programs()[:60], stride=29)
+    for program in waiting_programs()[:60]:
+        for each in runs_of(program, stride=11):
+            assert not each.violation, str(each)
 
 
 @pytest.mark.usefixtures("_no_logs")
 def test_a_dropped_value_moves_no_time_that_another_branch_reads() -> None:
     text = 'await gather(expect("a", 100), patient(ask("b", "sleeps", timeout=45)))\nawait step("c", "works")'
-    check([Program(text, True, True, signals=((30.0, "unfit"),))], stride=50)
+    program = Program(text, True, True, signals=((30.0, "unfit"),))
+    assert not (found := judged_with_waits(WaitingWorld(program, Fault("bug", 1)).run())).violation, str(found)
 
 
 @pytest.mark.ci

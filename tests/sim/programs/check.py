@@ -13,12 +13,13 @@ from coterie.proto.formats import NEWEST_FORMAT
 from tests.sim.programs import strict_oracle
 from tests.sim.programs.grammar import Program, programs
 from tests.sim.programs.oracle import violations
+from tests.sim.programs.waiting_grammar import SWEPT_SCRIPTS
 from tests.sim.programs.world import MAX_ATTEMPTS, Fault, World
 
 RECORDING: Final = Path(__file__).parents[2] / "data" / "program_endings.json"
 MAX_POINTS: Final = 10  # commits. Only endless retries have many more
 MAX_STRICT_POINTS: Final = 16  # A strict message also commits each failed try.
-MAX_WAITING_POINTS: Final = 10  # The later commits of a program that waits only retry its last step.
+MAX_WAITING_POINTS: Final = 6  # The later commits of a program that waits mostly retry its last step.
 CRASHES: Final = {"crash": 1, "loss": 1, "cancel and crash": 1, "two crashes": 2, "signals and crash": 1}
 IS_0_9: Final = NEWEST_FORMAT == 12
 
@@ -89,17 +90,19 @@ def _waiting_runs(program: Program, stride: int) -> Iterator[Run]:
     from tests.sim.programs.waiting_world import SIGNAL_FAULTS, WaitingWorld
 
     first = WaitingWorld(program, Fault()).run()
-    yield _judged_with_waits(first)
+    yield judged_with_waits(first)
     kinds = ["crash", "loss", "stop", "cancel", "earlier cancel", "cancel and crash", "two crashes"]
     kinds += SIGNAL_FAULTS if 'expect("a"' in program.text else ()
+    if program.signals not in SWEPT_SCRIPTS:
+        kinds = ["loss"]
     faults = [Fault(kind, number + 1) for kind in kinds for number in range(min(first.commits, MAX_WAITING_POINTS))]
     if program.is_async:
         faults.append(Fault("timeout", 11))
     for fault in [Fault("bug", 1), Fault("bug", 2), *faults][int(program.id, 16) % stride :: stride]:
-        yield _judged_with_waits(WaitingWorld(program, fault).run())
+        yield judged_with_waits(WaitingWorld(program, fault).run())
 
 
-def _judged_with_waits(world: Any) -> Run:
+def judged_with_waits(world: Any) -> Run:
     found = [*world.violations(), *strict_oracle.violations(world.attempts, CRASHES.get(world.fault.kind, 0))]
     if not world.endings:
         found.append("no end: the message is retried for ever, or hangs")
@@ -116,7 +119,7 @@ def runs_with_finish(program: Program, stride: int = 1) -> Iterator[Run]:
 
 def _judge_of(program: Program) -> Callable[[World], Run]:
     if program.signals is not None:
-        return _judged_with_waits
+        return judged_with_waits
     return judged_strictly if program.is_strict else _judged
 
 

@@ -32,6 +32,8 @@ SCRIPTS: Final[list[Script]] = [
     ((100.01, 1),),
     ((150.0, 1),),
 ]
+# Programs with these scripts meet each kind of fault, including further signals. The other programs only lose their process.
+SWEPT_SCRIPTS: Final[list[Script]] = [(), ((_LAST, 9),), ((50.0, 1), (50.05, 2))]
 _FEW_SCRIPTS: Final = [SCRIPTS[each] for each in (0, 1, 5, 9, 10, 13)]
 
 _THEN: Final = 'await step(f"pay {outcome}", "breaks")'

@@ -62,7 +62,7 @@ class WaitProcess(FinishProcess):
 class WaitWorld(AskWorld):
     """One run. An actor asks only those that follow it in `places`, so there are no circles."""
 
-    fault_seconds = 3.0
+    fault_seconds = 2.5
     healing_time = 120.0
     is_upgrading = False
 
