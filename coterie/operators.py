@@ -146,6 +146,26 @@ class ActorOperator(_Operator):
         """
         return self._run(actor_calls.call("cancel-message", key=_key(key), messageId=as_id(message_id), message=message))
 
+    def waits(self, *, key: Key | None = None, after: str | None = None, limit: int = 100) -> Document:
+        """Return the open sleeps and waits for signals, with their messages and times.
+
+        The answer has `waits`, the `total` of the whole actor, and in `next` the `after` of the next page.
+        """
+        return self._run(actor_calls.waits(_key(key), after, limit))
+
+    def signal(
+        self, name: str, value: object, *, key: Key | None = None, message_id: str | UUID | None = None, message: str | None = None
+    ) -> Document:
+        """Give a JSON value to a message's `wait_for`. A repeat is safe.
+
+        The answer has the `outcome`: "stored", "too_late" or "unknown". See `ActorAddress.signal`.
+
+        Args:
+            message_id: The id with which it was sent.
+            message: Or else its id from `waits` or `show`.
+        """
+        return self._run(actor_calls.signal(name, _signal_value(value), _key(key), as_id(message_id), message))
+
     def paths(self, *, key: Key | None = None, limit: int = 20) -> Document:
         """Return the strict messages that fail with `PathChanged`, in groups.
 
@@ -257,6 +277,8 @@ class ActorOperator(_Operator):
     def export_keys(self, prefix: str = "") -> Iterator[str]:
         """Yield a line of JSON for each stored key, and for each of its rows.
 
+        The lines lack waiting messages, including calls that sleep or wait, and their signals.
+
         Raises:
             Overloaded: After the last line, if a key kept changing its rows. Pause the class, and export again.
         """
@@ -305,6 +327,16 @@ class AsyncActorOperator(_Operator):
     async def cancel(self, *, key: Key | None = None, message_id: str | UUID | None = None, message: str | None = None) -> Document:
         """Cancel a message of a class with `finish=True`. A repeat is safe."""
         return await self._run(actor_calls.call("cancel-message", key=_key(key), messageId=as_id(message_id), message=message))
+
+    async def waits(self, *, key: Key | None = None, after: str | None = None, limit: int = 100) -> Document:
+        """Return the open sleeps and waits for signals, with their messages and times."""
+        return await self._run(actor_calls.waits(_key(key), after, limit))
+
+    async def signal(
+        self, name: str, value: object, *, key: Key | None = None, message_id: str | UUID | None = None, message: str | None = None
+    ) -> Document:
+        """Give a JSON value to a message's `wait_for`. A repeat is safe."""
+        return await self._run(actor_calls.signal(name, _signal_value(value), _key(key), as_id(message_id), message))
 
     async def paths(self, *, key: Key | None = None, limit: int = 20) -> Document:
         """Return the strict messages that fail with `PathChanged`, in groups."""
@@ -429,6 +461,13 @@ def _encoded(state: object) -> tuple[str, bytes]:
         return state_from_json(json.dumps(state, ensure_ascii=False, allow_nan=False).encode())
     except (TypeError, ValueError) as error:
         raise InvalidRequest(f"the state is not JSON: {error}; give it in the form that `show` returns") from None
+
+
+def _signal_value(value: object) -> bytes:
+    try:
+        return json.dumps(value, ensure_ascii=False, allow_nan=False).encode()
+    except (TypeError, ValueError) as error:
+        raise InvalidRequest(f"the value is not JSON: {error}; give plain data, or use `signal` of the actor's address") from None
 
 
 def _delete(key: str | None, erase: bool, everything: bool) -> Calls[Document]:

@@ -330,7 +330,7 @@ class ActorStatus:
         active_keys: Keys that a process is handling now.
         stuck_keys: Keys whose next message keeps failing, or whose state no process can read.
         oldest_wait: Seconds since the oldest message in its mailbox has arrived. None if there is none. With many busy keys, it is
-            the oldest in a sample.
+            the oldest in a sample. It counts from the end of the latest sleep or `wait_for` in that mailbox.
         timers: Number of its timers.
         timer_delay: Seconds for which a timer has been due, without having reached its mailbox.
         dead_letters: Its dead letters that nobody has requeued or dismissed.
@@ -344,6 +344,7 @@ class ActorStatus:
         rows: The rows of all its keys. None unless it is a class with rows, like the next two.
         row_bytes: Their size, as the budget counts it.
         row_budget: The size from which it refuses tells and new rows from outside.
+        open_waits: Its sleeps and waits for signals that have no outcome yet. Their messages count as `waiting`.
     """
 
     name: str
@@ -376,6 +377,7 @@ class ActorStatus:
     rows: int | None = None
     row_bytes: int | None = None
     row_budget: int | None = None
+    open_waits: int = 0
 
 
 @attrs.define(frozen=True)

@@ -51,6 +51,8 @@ def _actor_totals(actor: Document) -> str:
             "waits" if actor["AskingKeys"] is None else "1 key waits" if actor["AskingKeys"] == 1 else f"{actor['AskingKeys']:,} keys wait"
         )
         parts.append(f"{asking} for {', '.join(actor['WaitsFor'])}; oldest ask: {_span(actor['OldestAsk'])}")
+    if actor.get("OpenWaits"):
+        parts.append(f"open waits: {actor['OpenWaits']:,}")
     if actor.get("Timers"):
         parts.append(f"timers: {actor['Timers']:,}" + (f", {_span(actor['TimerDelay'])} late" if actor["TimerDelay"] >= 1 else ""))
     if (actor.get("OldestWait") or 0) >= 1:
@@ -89,6 +91,8 @@ def _key_condition(key: Document) -> str:
         condition = f"waits for `{program()} actors retry`"
     elif key["retryAt"]:
         condition = f"next attempt (number {key['failures'] + 1}) at {format_time(key['retryAt'])}"
+    elif key.get("away"):
+        condition = "its call waits outside any process"
     else:
         condition = "waiting" if key["waiting"] else "idle"
     return f"{condition}; last error: {key['reason']}" if key["reason"] else condition
@@ -114,7 +118,7 @@ def key_view(document: Document) -> RenderableType:
         every = f"{timer['every']:.10g} s" if timer["every"] else f"{timer.get('cron', '')} {timer.get('tz', '')}".strip()
         table.add_row(*map(Text, (timer["name"], due, every, timer["method"] or "on_receive", format_preview(data))))
     lists = Group(table if document["timers"] else Text("no timers"), *_message_lines(document), *_outcome_lines(document))
-    waits = (*_activity_facts(document), *(("waits for", each) for each in _callees(document)))
+    waits = (*_activity_facts(document), *(("waits for", each) for each in _callees(document)), *map(_wait_fact, document.get("waits", ())))
     if "key" not in document:
         return Group(fact_table(waits), Text(), lists) if waits else lists
     state = (
@@ -124,6 +128,31 @@ def key_view(document: Document) -> RenderableType:
     facts = ("key", document["key"]), ("condition", _key_condition(document)), ("waiting", document["waiting"]), ("state", state)
     rows = (Group(Text(), rows_view(each, is_whole=False)) for each in document.get("rows", ()))
     return Group(fact_table((*facts, *waits)), Text(), lists, *rows)
+
+
+def _wait_fact(wait: Document) -> tuple[str, str]:
+    times = f"since {format_time(wait['since'])}, until {_wait_end(wait)}"
+    return ("sleeps in", f"'{wait['name']}', {times}") if wait["kind"] == "sleep" else ("waits for", f"signal '{wait['name']}', {times}")
+
+
+def _wait_end(wait: Document) -> str:
+    if wait["until"] is None:
+        return "it comes"
+    return format_time(wait["until"]) if wait["until"] < LAST_DATE else "the far future"
+
+
+def waits_view(document: Document) -> RenderableType:
+    """Format the answer of GET /actor-waits."""
+    if not document["waits"]:
+        return Text("no call sleeps or waits for a signal")
+    table = new_table("key", "message", "method", "wait", "since", "until")
+    lines: list[RenderableType] = []
+    for each in document["waits"]:
+        call = each["key"] or "-", each["message"] or "-", each["method"] or "on_receive"
+        table.add_row(*map(Text, (*call, f"{each['kind']} '{each['name']}'", format_time(each["since"]), _wait_end(each))))
+        lines.append(Text.assemble((call[0], "bold"), f"  message {call[1]}, {call[2]}"))
+        lines.append(Padding(Text(" ".join(_wait_fact(each))), (0, 0, 0, 2)))
+    return Group(FirstFit(table, Group(*lines)), Text(f"{len(document['waits']):,} of {document['total']:,} open waits", "dim"))
 
 
 def rows_view(document: Document, is_whole: bool = True) -> RenderableType:
@@ -174,6 +203,9 @@ def record_view(document: Document) -> RenderableType:
         name = " ".join(str(word) for word in (each.get("kind", "attempt"), *map(each.get, ("number", "actor", "key", "name"))) if word)
         outcome = each["outcome"] + (" in an earlier attempt" if each.get("earlier") else "")
         outcome += f" (began {each['starts']} times)" if each.get("starts", 1) > 1 else ""
+        if each.get("kind") in ("sleep", "wait_for") and each["began"]:
+            end = "" if each["seconds"] is None else f" to {format_time(each['began'] + each['seconds'])}"
+            outcome += f" (from {format_time(each['began'])}{end})"
         cells = (
             name,
             "" if each["seconds"] is None else f"{each['seconds']:.3f}",
@@ -258,7 +290,7 @@ def paths_view(document: Document) -> RenderableType:
         missed_asks = {_path_event(event) for event in group["earlier"] if event["kind"] == "ask" and event["fate"] == "missed"}
         instead = list(map(_path_event, group["instead"])) or ["the method has ended"]
         lines += [Text(f"    {text}{', with another key or other arguments' if text in missed_asks else ''}") for text in instead]
-        if sum(event["fate"] == "missed" and event["kind"] in ("step", "ask") for event in group["earlier"]) > 1:
+        if sum(event["fate"] == "missed" and event["kind"] in ("step", "ask", "signal", "cancel") for event in group["earlier"]) > 1:
             lines.append(Text("  `accept` waives all that is not reached, so check the later steps of the new code too", "yellow"))
     if document["more"]:
         lines.append(Text(f"{document['total']:,} messages in all; for more groups, give a higher --limit", "dim"))
@@ -267,6 +299,13 @@ def paths_view(document: Document) -> RenderableType:
 
 def _path_event(event: Document) -> str:
     wait = f"ask {event['actor']}.{event['name'] or 'on_receive'}" if event["actor"] else f"step '{event['name']}'"
+    node_waits = {
+        "sleep": f"sleep '{event['name']}'",
+        "wait_for": f"wait_for '{event['name']}'",
+        "signal": f"signal '{event['name']}' to {event['actor']}",
+        "cancel": f"cancel of a message of {event['actor']}",
+    }
+    wait = node_waits.get(event.get("of") or event["kind"], wait)
     texts = {"patch": f"patch '{event['name']}'", "ended": f"the outcome of the {wait}", "stopped": f"stopping the {wait}"}
     return texts.get(event["kind"], wait)
 

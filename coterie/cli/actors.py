@@ -96,7 +96,7 @@ def list_keys(
 @target_options("15s")
 @OUTPUT
 def show(target: Target, name: str, key: str | None, output: str | None) -> None:
-    """Show the messages, process, timers, rows, asks and steps of a key or an actor.
+    """Show the messages, process, timers, rows, steps and waits of a key or an actor.
 
     Exit code 1: the key has no state, timers, waiting messages or outcomes.
     """
@@ -487,6 +487,62 @@ def cancel(target: Target, name: str, key: str | None, message_id: str | None, m
     print_result(answer, f"{name}: {outcomes[answer['outcome']]}", output)
     if answer["outcome"] not in ("removed", "requested"):
         raise CommandError("nothing was cancelled; `coterie actors show` lists the waiting messages and their steps", REFUSED)
+
+
+@actors.command("waits", epilog=examples("actors waits", "order", "order --key ada"))
+@NAME
+@KEY
+@flag("after", "Continue after this place, which the previous page names.", variable=False, metavar="TEXT")
+@flag("limit", "Maximum number of waits to show.", variable=False, type=click.IntRange(min=1), default=100, show_default=True, metavar="N")
+@target_options("15s")
+@OUTPUT
+def list_waits(target: Target, name: str, key: str | None, after: str | None, limit: int, output: str | None) -> None:
+    """List the calls that sleep or wait for a signal, with their times."""
+    from coterie.node.operations import actor_calls
+
+    page = _run(target, name, actor_calls.waits(key, after, limit), "pages read")
+    print_answer(page, "waits_view", output)
+    if page["next"] is not None:
+        print_note(f"for further waits, give a higher --limit, or --after {page['next']}")
+
+
+@actors.command(
+    "signal", epilog=examples("actors signal", "order approval true --key ada --message-id 17", "till limit 500 --message 7-120")
+)
+@NAME
+@click.argument("signal")
+@click.argument("value")
+@KEY
+@flag("message-id", "The message_id with which it was sent.", variable=False, metavar="TEXT")
+@flag("message", "Or else its id from `waits` or `show`.", variable=False, metavar="ID")
+@target_options("15s")
+@OUTPUT
+def send_signal(
+    target: Target, name: str, signal: str, value: str, key: str | None, message_id: str | None, message: str | None, output: str | None
+) -> None:
+    """Give a value to the wait_for of a message.
+
+    SIGNAL is the name that the code gives to self.node.wait_for. VALUE is JSON. A repeat is safe.
+    Exit code 1: it is too late, or the message is unknown.
+    """
+    from coterie.node.operations import actor_calls
+    from coterie.transport.json_text import compact_json
+
+    if (message_id is None) == (message is None):
+        raise click.UsageError("name the message once; give either --message-id, or --message with an id from `coterie actors waits`")
+    try:
+        data = compact_json(value.encode())
+    except ValueError as error:
+        raise click.UsageError(f"the value is not JSON: {error}; give a value such as true, 7 or '\"text\"'") from None
+    answer = _run(target, name, actor_calls.signal(signal, data, key, message_id, message))
+    outcomes = {
+        "stored": "the signal is stored; the call drops a value that doesn't fit its type",
+        "too_late": "it is too late, since the message has ended, or has gone on with another value",
+        "unknown": "the message is unknown",
+    }
+    print_result(answer, f"{name}: {outcomes[answer['outcome']]}", output)
+    if answer["outcome"] != "stored":
+        raise CommandError("nothing was stored; `coterie actors waits` lists the calls that wait", REFUSED)
 
 
 @actors.command("paths", epilog=examples("actors paths", "order", "order --key ada"))

@@ -24,6 +24,7 @@ from coterie.cli.actor_tables import patches_view as patches_view
 from coterie.cli.actor_tables import paths_view as paths_view
 from coterie.cli.actor_tables import record_view as record_view
 from coterie.cli.actor_tables import rows_view as rows_view
+from coterie.cli.actor_tables import waits_view as waits_view
 from coterie.cli.output import FAILED, OK, REFUSED, Document, format_value, is_celery, named, program, status_code
 from coterie.cli.table_parts import FirstFit, fact_table, format_call, format_size, format_time, new_table
 
@@ -522,6 +523,8 @@ def check_view(document: Document) -> RenderableType:
 
 def _actor_facts(document: Document) -> list[tuple[str, object]]:
     text = "{actors:,}, with {keys:,} keys and {timers:,} timers, of which {due_timers:,} are due"
+    if (document.get("actors") or {}).get("waiting_calls"):
+        text += "; {waiting_calls:,} calls sleep or wait for a signal, of which {due_calls:,} are overdue"
     return [("actors", text.format(**document["actors"]))] if document.get("actors") else []
 
 

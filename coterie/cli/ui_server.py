@@ -25,10 +25,11 @@ PATHS: Final = (
     "/actor-rows",
     "/actor-history",
     "/actor-calls",
+    "/actor-waits",
     "/actor-methods",
 )  # what the page fetches
 _OF_TASKS: Final = tuple(f"/{action}-tasks" for action in ("retry", "cancel", "delete", "pause", "resume"))
-ACTIONS: Final = (*_OF_TASKS, "/retry-actor", "/requeue-letters", "/cancel-message")  # what it posts
+ACTIONS: Final = (*_OF_TASKS, "/retry-actor", "/requeue-letters", "/cancel-message", "/signal-message")  # what it posts
 MAX_BODY: Final = 16_384  # bytes of an action. JSON can make a key six times as long
 
 

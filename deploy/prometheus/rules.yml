@@ -586,11 +586,12 @@ groups:
           description: "Their messages keep failing, or no process can read their states. `coterie status` has the error."
           runbook: docs/reference/monitoring.md#coterienamedactorkeysstuck
 
-      # A few calls that hang can take all slots. Then many messages wait, and no call ends.
+      # A few calls that hang can take all slots. Then many messages wait, and no call ends. Calls that sleep don't count.
       - alert: CoterieNamedActorKeysHung
         expr: >-
           group by (job, name) ((coterie_named_actor_keys{state="hung"} >= 10
-          or ((coterie_named_actor_waiting >= 3) >= ignoring (state) coterie_named_actor_keys{state="stored"} / 10
+          or (((coterie_named_actor_waiting - coterie_named_actor_open_waits or coterie_named_actor_waiting) >= 3)
+          >= ignoring (state) coterie_named_actor_keys{state="stored"} / 10
           unless on (job, instance, name) rate(coterie_named_actor_calls_total[2m]) > 0))
           and on (job, instance, name) coterie_named_actor_problem{problem="hung_keys"}
           unless on (job, instance, name) coterie_named_actor_problem{problem="paused"}

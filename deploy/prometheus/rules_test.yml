@@ -1709,6 +1709,14 @@ tests:
         values: "1x99"
       - series: 'coterie_named_actor_waiting{job="orders", instance="n1:17946", name="cart"}'
         values: "5000x99"
+      - series: 'coterie_named_actor_keys{job="orders", instance="n1:17946", name="trial", state="stored"}'
+        values: "5000x99"
+      - series: 'coterie_named_actor_waiting{job="orders", instance="n1:17946", name="trial"}'
+        values: "5000x99"
+      - series: 'coterie_named_actor_open_waits{job="orders", instance="n1:17946", name="trial"}'
+        values: "4999x99"
+      - series: 'coterie_named_actor_problem{job="orders", instance="n1:17946", name="trial", problem="hung_keys"}'
+        values: "1x99"
       - series: 'coterie_named_actor_keys{job="orders", instance="n1:17946", name="device", state="hung"}'
         values: "16x99"
       - series: 'coterie_named_actor_problem{job="orders", instance="n1:17946", name="device", problem="hung_keys"}'

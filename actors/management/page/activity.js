@@ -1,4 +1,4 @@
-// The views of current work: running and stuck calls, dead letters, and the totals of each method.
+// The views of current work: running, stuck and waiting calls, dead letters, and the totals of each method.
 
 const chosenActors = ({actor}) => actor ? [actor] : byUrgency(classes()).slice(0, 2 * LISTED).map(each => each.Name)
 const otherActors = query => !query.actor && classes().length > 2 * LISTED ? note(`This covers ${2 * LISTED} of ${number(classes().length)} actors. Choose any other one above.`) : null
@@ -13,11 +13,26 @@ async function cancelMessage(body) {
 
 const cancelButton = (actor, key, message, method) => action("Cancel", "cancel-message", {actor, key, message}, `Cancel ${method ?? "the message"} of ${key ?? actor}?`)
 
+async function signalMessage(body) {
+  const request = JSON.parse(body), value = prompt(escaped(`The value of the signal ${oneLine(request.signal)} for ${oneLine(request.key ?? request.actor)}, as JSON:`), "true")
+  if (value == null) return "Nothing was sent."
+  try { JSON.parse(value) } catch { throw Object.assign(new Error('Nothing was sent: the value is not JSON. Give a value such as true, 7 or "text".'), {status: 400}) }
+  const data = btoa(Array.from(new TextEncoder().encode(value), byte => String.fromCharCode(byte)).join(""))
+  const {outcome} = JSON.parse(await get("signal-message", {method: "POST", body: JSON.stringify({...request, data}), signal: AbortSignal.timeout(30000)}))
+  return {stored: "The signal is stored. The call drops a value that doesn't fit its type.", unknown: "Nothing was stored: the message no longer waits.",
+    too_late: "Nothing was stored: the call has ended, or has gone on with another value."}[outcome]
+}
+
+const signalButton = (actor, key, message, wait) => wait.kind === "wait_for" && message ? action("Signal", "signal-message", {actor, key, message, signal: wait.name}) : null
+const waitText = wait => [wait.kind === "sleep" ? "sleeps in " : "waits for the signal ", make("b", null, oneLine(wait.name))]
+const waitTimes = ({since, until}, time) => joined([`since ${instant(since)} (${ago(Math.max(0, time - since))})`,
+  until == null || until > 1e11 ? "without an end" : `until ${instant(until)} (in ${ago(Math.max(0, until - time))})`])
+
 function openCall(actor, call, {time, canCancel}) {
   const {key} = call, last = call.attempts.findLast(attempt => attempt.time)
-  const state = call.node ? `running on ${call.node}` : call.needsRetry ? "no further attempt until you retry it" : call.retryAt ? `next attempt at ${instant(call.retryAt)}` : "waits for its turn"
+  const state = call.node ? `${call.waits?.length ? "in its process" : "running"} on ${call.node}` : call.away && !call.reason ? "waits outside any process" : call.needsRetry ? "no further attempt until you retry it" : call.retryAt ? `next attempt at ${instant(call.retryAt)}` : "waits for its turn"
   const steps = (call.steps ?? []).map(step => stepRow({...step, outcome: step.failure ?? (step.error ? "failed" : step.condition !== "stored" ? step.condition : step.actor ? "answered" : "succeeded"),
-    seconds: step.condition === "running" && step.began ? Math.max(0, time - step.began) : step.seconds}))
+    seconds: ["running", "waiting"].includes(step.condition) && step.began ? Math.max(0, time - step.began) : step.seconds}))
   return make("li", {"data-id": JSON.stringify([actor, key, call.message])},
     make("span", null, key && `${actor} `, make("b", null, keyLink(actor, key)), " ", call.message && code(oneLine(callText(call)))),
     make("span.actions", {"data-id": "actions"}, call.reason && action("Retry", "retry-actor", {actor, key}),
@@ -25,6 +40,7 @@ function openCall(actor, call, {time, canCancel}) {
     make("small", null, joined([`for ${ago(Math.max(0, time - call.since))}`, last && `last attempt (number ${last.number}) ended at ${instant(last.time)}`, state,
       call.waiting > 1 && `${plural(call.waiting - 1, "message")} behind it`, call.unlistedSteps && `${plural(call.unlistedSteps, "step")} not listed`,
       !call.steps && "its steps are not listed", !canCancel && "cancelling needs finish=True"])),
+    (call.waits ?? []).map(wait => make("p.wait", null, make("span", null, "It ", waitText(wait), make("small", null, waitTimes(wait, time))), signalButton(actor, key, call.message, wait))),
     call.reason && make("span.bad", null, call.reason), call.findings.map(text => make("span.warn", null, text)), timeline(steps), folded("Traceback", call.traceback))
 }
 
@@ -38,9 +54,28 @@ VIEWS.set("running", {
     const calls = pages.flatMap(page => page.calls.map(call => ({call, page}))).sort((a, b) => a.call.since - b.call.since)
     const idle = classes().filter(actor => actor.Waiting && pages.some(page => page.actor === actor.Name && !page.calls.length) && holdsUp(actor))
     return [note(calls.length ? "The oldest call is first." : "No call is running or stuck now."), actorTrouble(idle).filter(Boolean).map(line => note(line)),
+      classes().filter(actor => actor.OpenWaits && pages.some(page => page.actor === actor.Name)).map(actor => note(`${actor.Name} has `, waitsLink(actor), ".")),
       make("ul.cards", {"data-id": "calls"}, calls.map(({call, page}) => openCall(page.actor, call, page))),
       pages.filter(page => page.more).map(({actor, sampled}) => note(link("running", {actor}, actor), ` has more calls${sampled ? ", and some may be older" : ""}. `,
         link("keys", {actor, stuck: true}, "List all its stuck keys"), ".")), otherActors(query)]
+  },
+})
+
+const waitsLink = actor => link("waits", {actor: actor.Name}, plural(actor.OpenWaits, "open wait"))
+
+VIEWS.set("waits", {
+  isLive: true,
+  tab: "running",
+  title: ({actor}) => `Waiting calls of ${actor}`,
+  fields: () => actorChoice(),
+  async load({actor, after}) {
+    const page = await read("actor-waits", {actor, after, limit: PAGE})
+    const card = wait => make("li", {"data-id": JSON.stringify([wait.key, wait.kind, wait.name, wait.since])},
+      make("span", null, make("b", null, keyLink(actor, wait.key)), " ", code(oneLine(wait.method ?? "on_receive")), " ", waitText(wait)),
+      make("span.actions", null, signalButton(actor, wait.key, wait.message, wait), wait.message && cancelButton(actor, wait.key, wait.message, wait.method)),
+      make("small", null, waitTimes(wait, page.time)))
+    return [note(page.total ? `${plural(page.total, "wait is", "waits are")} open.` : "No call sleeps or waits for a signal."),
+      make("ul.cards", {"data-id": "waits"}, page.waits.map(card)), links(page.next && link("waits", {actor, after: page.next}, "Further waits"))]
   },
 })
 

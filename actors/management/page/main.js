@@ -112,6 +112,7 @@ async function act({verb, body, question}) {
   try {
     if (verb === "details") await toggleDetails(JSON.parse(body).id)
     else if (verb === "cancel-message") say(await cancelMessage(body))
+    else if (verb === "signal-message") say(await signalMessage(body))
     else if (REPAIRS.some(part => part.verb === verb)) say(await repair(verb, JSON.parse(body)))
     else say(await change(verb, JSON.parse(body)))
   } catch (error) {

@@ -336,10 +336,10 @@ function callRates(actor) {  // older nodes and processes report no calls
 
 function actorNotes(actor) {  // older nodes report no keys, timers or letters
   const totals = [actor.Keys != null && `${plural(actor.Keys, "key")}, ${number(actor.ActiveKeys)} active`, actor.StuckKeys && `${number(actor.StuckKeys)} stuck`,
-    actor.Timers && plural(actor.Timers, "timer"), actor.TimerDelay >= 1 && `timers ${ago(actor.TimerDelay)} late`,
+    actor.OpenWaits && waitsLink(actor), actor.Timers && plural(actor.Timers, "timer"), actor.TimerDelay >= 1 && `timers ${ago(actor.TimerDelay)} late`,
     actor.OldestWait >= 1 && `oldest wait ${ago(actor.OldestWait)}`, actor.DeadLetters && plural(actor.DeadLetters, "dead letter")]
   const asking = actor.AskingKeys == null ? "Waits" : plural(actor.AskingKeys, "key waits", "keys wait")
-  return [callRates(actor), totals.filter(Boolean).join(", "), actor.WaitsFor?.length && `${asking} for ${list(actor.WaitsFor)}, oldest ask ${ago(actor.OldestAsk)}`,
+  return [callRates(actor), totals.some(Boolean) && joined(totals), actor.WaitsFor?.length && `${asking} for ${list(actor.WaitsFor)}, oldest ask ${ago(actor.OldestAsk)}`,
     actor.LastError && [link("history", {actor: actor.Name, hadError: true}, "Last error"), ` ${moment(actor.LastErrorAt)}: ${actor.LastError}`],
     actor.Missed && `Missed ${plural(actor.Missed, "record")}, most recently ${actor.Gap}`].filter(Boolean)
 }

@@ -448,7 +448,7 @@ class _InnerAddress(Generic[M_contra, R_co]):
     def _late(self) -> DeadlineExceeded:
         return DeadlineExceeded(
             f"the actor {self.name!r} has not answered in time, and may still handle the message; see `coterie actors`, "
-            "and if it is stuck, correct the cause and run `coterie actors retry`"
+            "and if it is stuck, correct the cause and run `coterie actors retry`; `coterie actors waits` shows whether it sleeps or waits"
         )
 
 

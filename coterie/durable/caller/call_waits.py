@@ -1,4 +1,4 @@
-"""What a call waits for, as `address.waiting_for` returns it."""
+"""What a call waits for, as `address.waiting_for` and the error of a late ask show it."""
 
 from __future__ import annotations
 
@@ -34,3 +34,9 @@ def call_wait_of(wait: ShownWait) -> CallWait:
 
 def _moment(time: float) -> datetime:
     return datetime.fromtimestamp(min(time, _LATEST), UTC)
+
+
+def describe_wait(wait: ShownWait) -> str:
+    """Say what a call does, as the rest of a sentence about that call."""
+    what = f"sleeps in {wait.name!r:.200}" if wait.kind == "sleep" else f"waits for the signal {wait.name!r:.200}"
+    return what if wait.until is None else f"{what} until {_moment(wait.until):%Y-%m-%d %H:%M:%S} UTC"

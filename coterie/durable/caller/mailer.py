@@ -30,13 +30,14 @@ from coterie.actors.errors import (
 )
 from coterie.actors.messages import Consistency
 from coterie.actors.runtime import LightFuture
+from coterie.durable.caller.call_waits import describe_wait
 from coterie.durable.caller.overload import SHARE, Overload
 from coterie.durable.encoding.failures import error_of
 from coterie.proto.packing import pack
 from coterie.proto.record_batch import ORIGIN_HEADER
 from coterie.sdk.holder import HolderPorts
 from coterie.state.commands import Declined, Refused, decode_result
-from coterie.state.durable import ask_queues
+from coterie.state.durable import ask_queues, wait_queries
 from coterie.state.durable.commands import (
     ID_TIME,
     MAX_DATA,
@@ -137,6 +138,7 @@ class _Cause:
 
     asked_at: float
     text: str = ""
+    only_waits: bool = False  # This is true if the actor's call sleeps or waits for a signal, directly or through its asks.
 
     def is_stale(self, call: Call, now: float) -> bool:
         # A cause that was read before the call was sent is stale too, since it can't include that call's own error.
@@ -225,20 +227,30 @@ class Mailer:
         for call in [call for call in self._calls if call.inquire_at <= now]:
             cause = self._causes.get((call.actor, call.key))
             if call.deadline <= now:
-                self._time_out(call, now, cause.text if cause is not None else "")
+                self._time_out(call, now, cause)
             elif call.stored and (len(self._causes) < MAX_CAUSES if cause is None else cause.is_stale(call, now)):
-                cause = self._causes[call.actor, call.key] = _Cause(now, cause.text if cause is not None else "")
-                op, query, explain = ("key", [call.actor, call.key, False], _explain_key) if call.key else ("actor", [call.actor], _explain)
-                self._ports.when_done(self._ports.ask(StateRead(op, pack(query), ATTEMPT, "local")), partial(explain, cause))
+                cause = self._causes[call.actor, call.key] = _Cause(now) if cause is None else attrs.evolve(cause, asked_at=now)
+                op, query = ("key", [call.actor, call.key, False]) if call.key else ("actor", [call.actor])
+                self._ports.when_done(self._ports.ask(StateRead(op, pack(query), ATTEMPT, "local")), partial(self._explain, call, cause))
         self._expire_at = max(now + TICK, min((min(call.inquire_at, call.watch_at) for call in self._calls), default=math.inf))
 
-    def _time_out(self, call: Call, now: float, cause: str = "") -> None:
+    def _explain(self, call: Call, cause: _Cause, answer: LightFuture) -> None:
+        text, may_wait = _trouble_of_key(answer) if call.key else _trouble_of_named(answer)
+        if not (may_wait and cause.only_waits):  # An earlier wait remains the cause until the next read has its answer.
+            cause.text = text
+            cause.only_waits = False
+        if may_wait:
+            read = StateRead(wait_queries.CAUSE, pack(wait_queries.WaitQuery(call.actor, call.key)), ATTEMPT, "local")
+            self._ports.when_done(self._ports.ask(read), partial(_explain_wait, call, cause, text))
+
+    def _time_out(self, call: Call, now: float, cause: _Cause | None = None) -> None:
         if call not in self._calls:
             return
         has_quorum = self._confirmed_at >= min(call.began_at, now - QUORUM_TIME)
-        if call.mail.asks and (call.stored or has_quorum):
+        is_behind_wait = call.stored and cause is not None and cause.only_waits  # Such a timeout says nothing about the actor's load.
+        if call.mail.asks and (call.stored or has_quorum) and not is_behind_wait:
             self._overload_of(call).timed_out(call.key, call.began_at, now)
-        self._end(call, _late(call, cause, has_quorum, is_sure=self._confirmed_at >= call.began_at))
+        self._end(call, _late(call, "" if cause is None else cause.text, has_quorum, is_sure=self._confirmed_at >= call.began_at))
 
     def stop(self) -> None:
         for call in tuple(self._calls):
@@ -434,30 +446,44 @@ class Mailer:
         self._poll(calls, "linearizable" if None in outcomes.values() else "local")
 
 
-def _explain(cause: _Cause, answer: LightFuture) -> None:
+def _trouble_of_named(answer: LightFuture) -> tuple[str, bool]:
+    """Return why an actor doesn't answer, and whether its call may only be waiting."""
     record = decode_actor(answer.get())[0] if answer.error is None else None
-    if record is not None and record.lost:
-        cause.text = f": it {lost_to_damage(record)}"
-    elif record is not None and record.condition == "failed":
-        cause.text = f": it can't start on {record.node}: {record.error}"
-    elif record is not None and record.retry is not None and record.retry.pause >= UNTIL_RETRY:
-        cause.text = f": it {_NEEDS_RETRY}: {record.error}"
-    elif record is not None and (record.condition == "retrying" or record.retry is not None):
-        # `retry` is checked too, because the condition of an actor is "hung" instead of "retrying" during a slow attempt.
-        cause.text = f": it keeps failing on this or an earlier message: {record.error}; {_ENDS_PAUSE}"
-    else:
-        cause.text = ""
+    if record is None:
+        return "", False
+    if record.lost:
+        return f": it {lost_to_damage(record)}", False
+    if record.condition == "failed":
+        return f": it can't start on {record.node}: {record.error}", False
+    if record.retry is not None and record.retry.pause >= UNTIL_RETRY:
+        return f": it {_NEEDS_RETRY}: {record.error}", False
+    # `retry` is checked too, because the condition of an actor is "hung" instead of "retrying" during a slow attempt.
+    if record.condition == "retrying" or record.retry is not None:
+        return f": it keeps failing on this or an earlier message: {record.error}; {_ENDS_PAUSE}", False
+    return "", True
 
 
-def _explain_key(cause: _Cause, answer: LightFuture) -> None:
+def _trouble_of_key(answer: LightFuture) -> tuple[str, bool]:
+    """Like `_trouble_of_named`."""
     report = decode_key(answer.get()) if answer.error is None else None
-    if report is not None and report.head is not None and report.head.error:
-        error = report.head.error
-        cause.text = f": this key {_NEEDS_RETRY}: {error}" if needs_retry(report.head) else f": this key is stuck: {error}; {_ENDS_PAUSE}"
-    elif report is not None and report.callees:
-        cause.text = f": this key waits for the actor {report.callees[0].actor!r}"
-    else:
-        cause.text = ""
+    if report is None:
+        return "", False
+    if report.head is not None and (error := report.head.error):
+        text = f": this key {_NEEDS_RETRY}: {error}" if needs_retry(report.head) else f": this key is stuck: {error}; {_ENDS_PAUSE}"
+        return text, False
+    if report.callees:
+        return f": this key waits for the actor {report.callees[0].actor!r}", True
+    return "", report.head is not None and bool(report.node or report.head.is_away)
+
+
+def _explain_wait(call: Call, cause: _Cause, otherwise: str, answer: LightFuture) -> None:
+    waits = wait_queries.decode_waits(answer.get()).waits if answer.error is None else []  # A node of 0.10.0 refuses the read.
+    cause.only_waits = bool(waits)
+    cause.text = otherwise
+    for wait in waits:
+        subject = "the call of this key" if call.key else "its call"
+        chain = "" if (wait.actor, wait.key) == (call.actor, call.key) else f" waits for the actor {wait.actor!r}, which"
+        cause.text = f": {subject}{chain} {describe_wait(wait)}"
 
 
 def _too_slow(call: Call, in_line: bool) -> Overloaded:

@@ -52,7 +52,7 @@ class ActorWaiter:
         self._errors: dict[Place, Failure] = {}
 
     def wait(self) -> None:
-        """Wait until all work has ended or is held up, and raise its errors."""
+        """Wait until all work has ended, waits or is held up, and raise its errors."""
         until = time.monotonic() + self._timeout
         pause = POLL_INTERVAL
         self._retry_raised()
@@ -111,7 +111,7 @@ class ActorWaiter:
         if counts is None or work.unsent or work != before:
             left[""] = "messages between actors"
         for name, actor in work.actors.items():
-            if count := max(actor.messages, (counts or {}).get(name, 0)):
+            if not actor.only_waits and (count := max(actor.messages, (counts or {}).get(name, 0))):
                 left[name] = f"{count} of {name!r}" + (" (it is paused; resume it)" if actor.is_paused else "")
             elif actor.is_starting:
                 left[name] = f"the start of {name!r}"

@@ -1,4 +1,4 @@
-"""Finds the waiting calls of a worker whose callee is stuck. Pure code.
+"""Finds the waiting calls of a worker whose callee is stuck or sleeps. Pure code.
 
 Such a call is *held up*. It may wait for minutes and causes no load, so it has its own limit, and other calls may begin in its place.
 """

@@ -43,6 +43,7 @@ class NamedActorMetrics(Collector):
         yield gauge("state_bytes", "Size of the stored state", lambda actor: actor.state_bytes)
         yield gauge("last_error_timestamp_seconds", "Time of the last error; 0 if none", lambda actor: actor.last_error_at)
         yield gauge("oldest_wait_seconds", "Age of the oldest message in a mailbox; 0 if none", lambda actor: actor.oldest_wait)
+        yield gauge("open_waits", "Sleeps and waits for signals that have no outcome yet", lambda actor: actor.open_waits)
         yield gauge("timers", "Timers that are set", lambda actor: actor.timers)
         yield gauge("timer_delay_seconds", "How long a timer has been due without reaching its mailbox", lambda actor: actor.timer_delay)
         yield gauge("dead_letters", "Dead letters that nobody has requeued or dismissed", lambda actor: actor.dead_letters)

@@ -130,6 +130,21 @@ def skip(key: str | None, message: str | None) -> Calls[Document]:
     return (yield from call("skip-named-message", key=key, message=message))
 
 
+def waits(key: str | None, after: str | None, limit: int) -> Calls[Document]:
+    _check_limit(limit)
+    found: list[Document] = []
+    while True:
+        page = yield from call("actor-waits", key=key, after=after, limit=min(PAGE, limit - len(found)))
+        found += page["waits"]
+        if (after := page["next"]) is None or len(found) >= limit:
+            return page | {"waits": found}
+
+
+def signal(name: str, value: bytes, key: str | None, message_id: object, message: str | None) -> Calls[Document]:
+    """Send a signal, whose `value` is JSON."""
+    return call("signal-message", signal=name, data=base64.b64encode(value).decode(), key=key, messageId=message_id, message=message)
+
+
 def show(key: str | None) -> Calls[Document]:
     answer = yield from call("actor-key", key=key)
     after = answer.pop("nextTimer")

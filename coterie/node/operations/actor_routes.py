@@ -9,11 +9,11 @@ import re
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Final, Literal
+from typing import Final, Literal, TypeVar
 
 import msgspec
 
-from coterie.actors.errors import Indeterminate, InvalidRequest, Overloaded
+from coterie.actors.errors import Indeterminate, InvalidRequest, Overloaded, PayloadTooLarge
 from coterie.actors.management.field_names import named
 from coterie.actors.management.requests import Document, Operation, letter_document, optional, parse_object
 from coterie.actors.management.shown_letters import MAX_LETTERS, MAX_SEQ
@@ -23,7 +23,7 @@ from coterie.actors.replication.publish_checks import check_name, check_timeout
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.arguments import switch
 from coterie.actors.runtime.procedures import Procedure
-from coterie.node.operations import actors_api, shown_calls, shown_history, shown_paths
+from coterie.node.operations import actors_api, shown_calls, shown_history, shown_paths, shown_waits
 from coterie.node.operations.actor_letters import letter_of_row
 from coterie.node.operations.actors_api import actor_name, key_of, name_of, text_of
 from coterie.node.operations.audit import log_act
@@ -33,8 +33,8 @@ from coterie.node.operations.state_api import revision_of
 from coterie.proto.packing import pack
 from coterie.proto.untrusted import decode_base64, dump_json, shown
 from coterie.state.commands import Command, Refused, Stepped, decode_result
-from coterie.state.durable import call_queries, history_queries, path_queries, row_queries
-from coterie.state.durable.commands import METHOD, ChangeKey, DismissLetters, ticket_of, unknown_actor
+from coterie.state.durable import call_queries, history_queries, path_queries, row_queries, wait_queries
+from coterie.state.durable.commands import MAX_SIGNAL, METHOD, ChangeKey, DismissLetters, ticket_of, unknown_actor
 from coterie.state.durable.key_queries import decode_key, decode_key_details
 from coterie.state.durable.letter_queries import LetterList, decode_letters
 from coterie.state.durable.repairs import (
@@ -45,10 +45,12 @@ from coterie.state.durable.repairs import (
     EraseTraces,
     PauseActor,
     RetryActor,
+    SignalMessage,
     SkipMessage,
 )
 from coterie.state.durable.user_rows import TOP
 from coterie.state.messages import StateCommand, StateRead, request
+from coterie.transport.json_text import compact_json
 
 # Seconds.
 BATCHES_END: Final = 0.25  # five times `BATCH_TIME`, for which a process may keep handled messages before it commits them
@@ -59,6 +61,9 @@ DISCARD_STEP: Final = 1024  # letters. Closing one takes less time than requeuei
 MESSAGE_ID: Final = re.compile(r"[0-9]{1,20}-[0-9]{1,20}")  # see `id_of_message`
 PATH_ID: Final = re.compile(r"[0-9a-f]{12}")  # see `Departed.id`
 JOURNAL_ROW: Final = re.compile(r"([0-9a-f]{80})?")  # see `JournalRow`
+WAIT_ROW: Final = re.compile(r"([0-9a-f]{2}){0,64}")  # see `OpenWait.row`
+
+Search = TypeVar("Search", CancelMessage, SignalMessage)
 
 
 class Node:
@@ -188,6 +193,18 @@ def _calls(node: Node, document: Document) -> Procedure[Document]:
     if page.refusal:
         raise actors_api.refusal(page.refusal)
     return shown_calls.calls_document(page, time.time())
+
+
+def _waits(node: Node, document: Document) -> Procedure[Document]:
+    fields = _fields(document, "key", "after", "limit")
+    if not WAIT_ROW.fullmatch(after := text_of(fields, "after")):
+        raise InvalidRequest(f"after={shown(after)}: give the `next` of the previous answer")
+    limit = _whole(fields, "limit", 100, 1, wait_queries.MAX_WAITS)
+    query = wait_queries.WaitQuery(name_of(fields), key_of(fields), most=limit, after=bytes.fromhex(after))
+    page = wait_queries.decode_waits((yield node.read(StateRead(wait_queries.PAGE, pack(query)))))
+    if page.refusal:
+        raise actors_api.refusal(page.refusal)
+    return shown_waits.waits_document(page, time.time())
 
 
 def _methods(node: Node, query: Document) -> Procedure[Document]:
@@ -367,7 +384,22 @@ def _skip_first(node: Node, command: SkipMessage) -> Procedure[Document]:
 
 def _cancel(node: Node, document: Document) -> Procedure[Document]:
     fields = _fields(document, "key", "message", "messageId")
-    command = CancelMessage(name_of(fields), key_of(fields))
+    return _reach_message(node, fields, CancelMessage(name_of(fields), key_of(fields)))
+
+
+def _signal(node: Node, document: Document) -> Procedure[Document]:
+    fields = _fields(document, "key", "message", "messageId", "signal", "data")
+    name = check_name("signal", fields.get("signal"))
+    try:
+        data = compact_json(optional(fields, "data", decode_base64) or b"")
+    except ValueError as error:
+        raise InvalidRequest(f"data is not JSON: {error}; give the JSON of the signal's value in base64") from None
+    if len(data) > MAX_SIGNAL:
+        raise PayloadTooLarge(f"the value has {len(data):,} bytes, and the limit is {MAX_SIGNAL:,}; send an id in place of the data")
+    return _reach_message(node, fields, SignalMessage(name_of(fields), key_of(fields), name, data))
+
+
+def _reach_message(node: Node, fields: Document, command: Search) -> Procedure[Document]:
     if (fields.get("message") is None) == (fields.get("messageId") is None):
         raise InvalidRequest("name the message once: by the message id of its sender, or by the id that `coterie actors show` prints")
     if fields.get("message") is None:
@@ -433,6 +465,7 @@ READS: Final[dict[str, Route]] = {
     "actor-history": _history,
     "actor-letters": _letters,
     "actor-calls": _calls,
+    "actor-waits": _waits,
     "actor-methods": _methods,
     "actor-paths": _paths,
     "actor-patches": _patches,
@@ -449,6 +482,7 @@ CHANGES: Final[dict[str, Route]] = {
     "skip-message": _skip,
     "skip-named-message": _skip_named,
     "cancel-message": _cancel,
+    "signal-message": _signal,
     "accept-path": _accept,
     "pause-actor": partial(_pause, True),
     "resume-actor": partial(_pause, False),

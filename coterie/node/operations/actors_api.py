@@ -13,6 +13,7 @@ from coterie.actors.management.requests import Document, Operation, optional, re
 from coterie.actors.messages import Applied
 from coterie.actors.runtime.arguments import switch
 from coterie.node.operations.shown_rows import rows_document
+from coterie.node.operations.shown_waits import wait_document
 from coterie.node.operations.state_api import revision_of
 from coterie.proto.packing import pack
 from coterie.proto.record_batch import CLASS_HEADER, UNPLANNED_HEADER, is_name
@@ -43,6 +44,7 @@ from coterie.state.durable.key_queries import (
     decode_key_page,
     decode_keys_with_rows,
     needs_retry,
+    retry_time,
 )
 from coterie.state.durable.repairs import CorrectState, id_of_message, revision_of_state
 from coterie.state.durable.row_queries import RowPage
@@ -108,7 +110,7 @@ def read_key(query: Document) -> StateRead:
 
 
 def key_document(answer: bytes) -> Document:
-    report, outcomes, has_more, activity, pages, _ = decode_key_details(answer)
+    report, outcomes, has_more, activity, pages, _, waits = decode_key_details(answer)
     if report.refusal:
         raise refusal(report.refusal)
     summary = _summary(report) if report.head is not None else {"key": None, "waitsFor": _callees(report)}
@@ -116,6 +118,7 @@ def key_document(answer: bytes) -> Document:
         "outcomes": [outcome_document(each) for each in outcomes],
         "moreOutcomes": has_more,
         "revision": revision_of_state(report.state),
+        "waits": [wait_document(each) for each in waits],
     }
     return summary | _rows(report, pages) | _contents(report) | _activity(activity) | details
 
@@ -151,12 +154,13 @@ def progress_document(progress: Progress | None) -> Document:
 def outcome_document(outcome: Outcome) -> Document:
     actor, key = outcome.callee or ("", "")
     is_running = outcome.owner == "message" and not outcome.failure and not outcome.has_ended
+    under_way = "waiting" if outcome.node_wait else "running"
     return {
-        "kind": "step" if outcome.label and not actor else "ask",
+        "kind": outcome.node_wait or ("step" if outcome.label and not actor else "ask"),
         "name": outcome.label or None,
         "actor": actor or None,
         "key": key or None,
-        "condition": "stored" if outcome.size else "running" if is_running else "unfinished",
+        "condition": "stored" if outcome.size else under_way if is_running else "unfinished",
         **({"failure": outcome.failure} if outcome.failure else {}),
         **({"error": outcome.error} if outcome.error else {}),
         "began": outcome.since or None,
@@ -211,8 +215,9 @@ def _summary(report: KeyReport) -> Document:
         "node": report.node or None,
         "activeSince": report.granted_at or None,
         "failures": head.failures,
-        "retryAt": None if needs_retry(head) else head.retry_at / 1000 or None,
+        "retryAt": None if needs_retry(head) else retry_time(head) or None,
         "needsRetry": needs_retry(head),
+        **({"away": True} if head.is_away else {}),
         "reason": head.error or None,  # `error` marks a refusal
         "waitsFor": _callees(report),
     }

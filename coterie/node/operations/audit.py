@@ -41,7 +41,8 @@ def log_requeue(node: str, request: Requeue, answer: Mapping[str, object]) -> No
 def _masked(name: str, value: object) -> object:
     if isinstance(value, list) and name not in ("finishedSteps", "unfinishedSteps"):
         return len(value)
-    return value.encode() if name in ("key", "after") and isinstance(value, str) else value
+    # The name of a signal is as private as a key.
+    return value.encode() if name in ("key", "after", "name") and isinstance(value, str) else value
 
 
 def _log(node: str, route: str, target: str, caller: str, answer: Mapping[str, object]) -> None:

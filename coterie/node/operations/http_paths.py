@@ -56,6 +56,7 @@ def feature_paths(endpoints: Endpoints, feed: EventFeed) -> list[HttpPath]:
     limits = {
         "map-put": BodyLimit(values, f"a map takes up to {MAX_VALUE} bytes per key"),
         "import-keys": BodyLimit(Bodies(key_import.MAX_BODY), "the lines may have 12 MiB"),
+        "signal-message": BodyLimit(values, "the value of a signal may have 64 KiB"),
         "replace-actor": states,
         "replace-key": states,
     }

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from coterie.actors.management.requests import Document
 from coterie.node.operations.actors_api import outcome_document
 from coterie.node.operations.shown_history import attempt_document, cut_document
+from coterie.node.operations.shown_waits import wait_document
 from coterie.state.durable.call_queries import OpenCall, OpenCalls
 from coterie.state.durable.calls import BOUNDS, FAILED, FAILED_AGAIN, REFUSED, Tally
 from coterie.state.durable.commands import METHOD
@@ -29,6 +30,8 @@ def _call(call: OpenCall) -> Document:
         "reason": call.error or None,
         "retryAt": None if call.needs_retry else call.retry_at or None,
         "needsRetry": call.needs_retry,
+        "away": call.is_away,
+        "waits": [wait_document(each) for each in call.waits],
         "attempts": [attempt_document(each) for each in call.draft.attempts],
         "traceback": call.draft.traceback or None,
         "findings": list(call.draft.findings),

@@ -13,11 +13,14 @@ def paths_document(page: PathPage) -> Document:
 
 
 def _group(group: Group) -> Document:
+    earlier = [_event(event) | {"fate": fate} for event, fate in group.earlier]
+    for place, kind in group.ended.items():
+        earlier[place]["of"] = kind
     return {
         "id": group.id,
         "count": group.count,
         "keys": group.keys,
-        "earlier": [_event(event) | {"fate": fate} for event, fate in group.earlier],
+        "earlier": earlier,
         "unlisted": group.unlisted,
         "instead": [_event(event) for event in group.instead],
     }

@@ -54,7 +54,7 @@ QUERIES: Final[dict[str, Role]] = {
     "departures": Role.OPERATE,
     "patches": Role.OPERATE,
     "resting_callees": Role.OPERATE,
-    "waits_of_message": Role.OPERATE,
+    **dict.fromkeys(("open_waits", "waits_of_message", "cause_of_wait"), Role.OPERATE),
 }
 COMMANDS: Final = frozenset(op for op, kind in OPS.items() if DECLARED[kind].role is Role.OPERATE)  # only nodes may send the others
 # A reader must know the key. Every change of the cache is a `CacheChange`.

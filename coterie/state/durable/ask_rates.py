@@ -27,7 +27,7 @@ class Sample(NamedTuple):
     # The number of keys that wait for a free slot and have an ask in their mailbox.
     in_line: int = 0
     grants: frozenset[object] = frozenset()  # The oldest grants of each worker.
-    is_held_up: bool = False  # This is true if a key is stuck, or has waited long for another actor.
+    is_held_up: bool = False  # This is true if a key is stuck, sleeps, or has waited long for another actor.
 
 
 class Rates(NamedTuple):

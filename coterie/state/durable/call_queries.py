@@ -29,11 +29,12 @@ from coterie.state.durable.commands import (
 from coterie.state.durable.history_queries import arguments_contain
 from coterie.state.durable.history_tables import Draft
 from coterie.state.durable.journal_entries import journal_key
-from coterie.state.durable.key_queries import Outcome, needs_retry, outcomes_of
+from coterie.state.durable.key_queries import Outcome, needs_retry, outcomes_of, retry_time
 from coterie.state.durable.key_tables import Head
 from coterie.state.durable.keys import Keys
 from coterie.state.durable.repairs import id_of_message
 from coterie.state.durable.table import ActorTable
+from coterie.state.durable.wait_queries import ShownWait, some_waits
 
 CALLS: Final = "open_calls"
 METHODS: Final = "method_totals"
@@ -64,6 +65,8 @@ class OpenCall(msgspec.Struct, array_like=True):
     error: str = ""
     retry_at: float = 0.0
     needs_retry: bool = False
+    is_away: bool = False
+    waits: list[ShownWait] = []
     message: str = ""  # The id of the message. This field and all later fields stay empty if the actor may be handling a topic's record.
     label: str = ""
     arguments: Cut | None = None
@@ -100,6 +103,8 @@ def answer(table: ActorTable, op: str, data: bytes, wall: float) -> OpenCalls | 
     else:
         page = _of_named(table, query.actor, wall) if keys is None else _of_keys(keys, query)
     page.can_cancel = table[query.actor].finish
+    for call in page.calls:
+        call.waits = some_waits(table, Party(query.actor, call.key))
     if not table[query.actor].topics:
         _add_messages(table, query.actor, page)
     return page
@@ -161,8 +166,9 @@ def _waiting(table: ActorTable, query: CallQuery, wall: float) -> Iterator[tuple
         return
     running = (grant.key for held in keys.grants.held.values() for grant in held.values())
     in_line = (each.key for line in keys.rows.lines.values() for each in line)
+    away = (each.key for each in islice(table.waits[query.actor], SEARCHED_MESSAGES + 1))
     seen: set[str] = set()
-    for key in [query.key] if query.key else chain(keys.rows.stuck, running, in_line):
+    for key in [query.key] if query.key else chain(keys.rows.stuck, running, in_line, away):
         if key not in seen and (head := keys.rows.find(key)) is not None:
             seen.add(key)
             call = _call_of(keys, head)
@@ -172,7 +178,7 @@ def _waiting(table: ActorTable, query: CallQuery, wall: float) -> Iterator[tuple
 def _call_of(keys: Keys, head: Head) -> OpenCall:
     grant = keys.grants.get(head.key)
     node = "" if grant is None else keys.grants.workers[grant.lock].node
-    return OpenCall(head.key, head.since, head.waiting, node, head.error[:KEPT_TEXT], head.retry_at / 1000, needs_retry(head))
+    return OpenCall(head.key, head.since, head.waiting, node, head.error[:KEPT_TEXT], retry_time(head), needs_retry(head), head.is_away)
 
 
 def _add_messages(table: ActorTable, name: str, page: OpenCalls) -> None:

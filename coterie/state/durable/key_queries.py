@@ -15,7 +15,7 @@ from coterie.proto.formats import FORMAT_12
 from coterie.state.commands import Progress
 from coterie.state.durable import ask_queues, awaited_keys, paths, resting_callees, stuck_callees
 from coterie.state.durable.asks import Party
-from coterie.state.durable.commands import OVERHEAD, UNTIL_RETRY, Message, mark_of, size_of, unknown_actor, wrong_address
+from coterie.state.durable.commands import OVERHEAD, UNTIL_RETRY, Message, kind_of_wait, mark_of, size_of, unknown_actor, wrong_address
 from coterie.state.durable.grants import Grant
 from coterie.state.durable.history_tables import Draft
 from coterie.state.durable.journal_entries import Journal
@@ -27,6 +27,8 @@ from coterie.state.durable.operations import progress_of_first
 from coterie.state.durable.row_queries import PAGE_ROWS, RowPage, first_pages
 from coterie.state.durable.table import ActorTable
 from coterie.state.durable.timers import Timer, Timers, timer_key
+from coterie.state.durable.wait_queries import ShownWait, some_waits
+from coterie.state.durable.waiting_calls import WaitingCalls
 from coterie.state.tables import END, text_key
 
 _OF_CALLS: Final = (ask_queues.QUERY, awaited_keys.QUERY, resting_callees.QUERY, stuck_callees.QUERY)
@@ -80,6 +82,7 @@ class Outcome(NamedTuple):
     took: float = 0.0
     has_ended: bool = False  # This is true for a step that has no result although its attempt is over.
     error: str = ""  # The error that the step has raised, if `has_ended` is true.
+    node_wait: str = ""  # The `EventKind` of a sleep, a `wait_for`, a signal or a cancel. It is "" for an ask or a step.
 
 
 class Activity(NamedTuple):
@@ -104,6 +107,7 @@ class KeyDetails(NamedTuple):
     activity: Activity
     rows: dict[str, RowPage] | None = None
     has_remains: bool = False  # This is true if the key still has deleted rows that await removal, or rows of an unfinished import.
+    waits: tuple[ShownWait, ...] = ()
 
 
 class KeyPage(NamedTuple):
@@ -174,7 +178,13 @@ def answer(
 
 def needs_retry(head: Head) -> bool:
     """Return whether a key's pause lasts until an operator ends it."""
-    return head.retry_at - head.since * 1000 > UNTIL_RETRY / 2  # We compare with half of the pause, since the clock may have jumped.
+    # We compare with half of the pause, since the clock may have jumped.
+    return (retry_time(head) - head.since) * 1000 > UNTIL_RETRY / 2
+
+
+def retry_time(head: Head) -> float:
+    """Return the Unix time of a failed call's next attempt, or 0."""
+    return 0.0 if head.is_away and not head.error else head.retry_at / 1000
 
 
 def patience_for(table: ActorTable, name: str) -> float:
@@ -205,6 +215,7 @@ def _details(table: ActorTable, query: _KeyQuery) -> KeyDetails:
         skips_by_id=table.format >= FORMAT_12 and not table[query.name].topics,
     )
     details = KeyDetails(report, sorted(found[:MAX_OUTCOMES], key=lambda each: each[:3]), len(found) > MAX_OUTCOMES, activity)
+    details = details._replace(waits=tuple(some_waits(table, Party(query.name, query.key))))
     if not query.key:
         return details
     user = table.keyed[query.name].rows.user
@@ -277,7 +288,9 @@ def outcomes_of(table: ActorTable, party: Party, row: bytes, journal: Journal) -
             continue
         # An ask goes on in its callee, but a step ends with its attempt. A strict step also ends with each try, while its attempt goes on.
         failed_at, error = tries.get(entry.id, (-1.0, ""))
-        has_ended = entry.callee is None and not entry.size and (not has_turn or entry.since <= max(last_attempt_ended, failed_at))
+        node_wait = kind_of_wait(entry)
+        is_step = entry.callee is None and node_wait is None
+        has_ended = is_step and not entry.size and (not has_turn or entry.since <= max(last_attempt_ended, failed_at))
         yield Outcome(
             topic=journal.topic,
             seq=journal.seq,
@@ -291,6 +304,7 @@ def outcomes_of(table: ActorTable, party: Party, row: bytes, journal: Journal) -
             took=entry.took,
             has_ended=has_ended,
             error=(error or errors.get(entry.id, "")) if has_ended else "",
+            node_wait="" if node_wait is None else node_wait.value,
         )
 
 
@@ -370,11 +384,14 @@ def _rows_in(table: ActorTable, name: str, page: KeyPage) -> Iterator[tuple[str,
 def _stuck(table: ActorTable, keys: Keys, prefix: str, after: str, wall: float) -> Iterator[Head]:
     """Yield the keys that have an error or an old grant, in the order of their rows."""
     patience = cache(partial(patience_for, table))
+    calls = WaitingCalls(table)
 
     def is_old(grant: Grant) -> bool:
-        age = wall - grant.since - HUNG
-        asks = table.asks.edges(Party(keys.record.name, grant.key))
-        return age >= keys.record.timeout and all(age >= patience(ask.callee.actor) for ask in asks)
+        if wall - grant.since - HUNG < keys.record.timeout:
+            return False
+        party = Party(keys.record.name, grant.key)
+        age = wall - max(grant.since, calls.waited_until(party)) - HUNG
+        return age >= keys.record.timeout and all(age >= patience(ask.callee.actor) for ask in table.asks.edges(party))
 
     old = (key for key, grant in keys.grants.items() if is_old(grant) and key.startswith(prefix))
     hung = map(keys.rows.head, sorted((key for key in old if row_key(key) > row_key(after)), key=row_key))

@@ -60,6 +60,9 @@ class Head(msgspec.Struct, array_like=True):
     shelves: dict[str, Shelf] = {}
     # From format 14 on, this is true while the first message's call has left its process to wait. `retry_at` may then be 0.
     is_away: bool = False
+    # From format 14 on, this is the latest Unix time at which a call of this key was known to only wait. It is 0 again once the mailbox is
+    # empty. The status counts the delay of the key's messages from this time.
+    waited_until: float = 0.0
 
     @property
     def waiting(self) -> int:
@@ -70,9 +73,9 @@ def head_row(head: Head | Sequence[object]) -> Sequence[object]:
     """Return the values to store. Fields after format 10 appear only if needed."""
     if not isinstance(head, Head):  # A row that comes from a snapshot is already a sequence of values.
         return head
-    if head.is_away:
+    if head.is_away or head.waited_until:
         return msgspec.structs.astuple(head)
-    return msgspec.structs.astuple(head)[: -1 if head.shelves else -2 if head.failed_on else -3 if head.asks else -4]
+    return msgspec.structs.astuple(head)[: -2 if head.shelves else -3 if head.failed_on else -4 if head.asks else -5]
 
 
 class InLine(NamedTuple):
@@ -280,6 +283,8 @@ class KeyRows:
         self._count(head, -size_of(first.message))
         if head.asks and first.message.asks:
             head.asks -= 1
+        if not head.waiting:
+            head.waited_until = 0.0
         return first
 
     def _count(self, head: Head, size: int) -> None:

@@ -17,6 +17,7 @@ from coterie.proto.record_batch import BUDGET_HEADER, IDENTITY_HEADER, KEY_HEADE
 from coterie.state.durable.asks import Asks, Party
 from coterie.state.durable.commands import (
     SUSPICIOUS,
+    TIMED_WAITS,
     ActorRecord,
     GrantedKey,
     Identity,
@@ -208,8 +209,13 @@ class Keys:
         """End the pause before a retry."""
         head = self.rows.head(key)
         head.retry_at = 0
-        head.is_away = False
+        self._end_absence(head)
         self._release(head)
+
+    def _end_absence(self, head: Head) -> None:
+        if head.is_away and not head.error:
+            head.waited_until = self._clock.time
+        head.is_away = False
 
     def _release(self, head: Head) -> None:
         """Save a key that is neither granted, nor paused, nor in a line."""
@@ -316,6 +322,9 @@ class Keys:
         waiting = commit.notes.waiting if commit.notes is not None and self._clock.format >= FORMAT_14 else None
         if waiting is not None and commit.ending != "retry":  # The call has got as far as a wait, so its earlier troubles are over.
             self._forget_troubles(head)
+        begins_wait = commit.notes is not None and any(each.kind in TIMED_WAITS for each in commit.notes.waits)
+        if head.waiting and self._clock.format >= FORMAT_14 and (begins_wait or (waiting is not None and commit.ending != "retry")):
+            head.waited_until = self._clock.time
         # An empty mailbox ends the grant too, because the key's head may then be removed, and a grant must not outlast it.
         if commit.ending or not head.waiting:
             self._end(worker, head, commit, is_away=waiting is not None)
@@ -485,7 +494,7 @@ class Keys:
     def _unfile(self, head: Head) -> None:
         """Take a key out of its line, or end its pause."""
         self.rows.leave(head)
-        head.is_away = False
+        self._end_absence(head)
         if head.retry_at:
             self.timers.unfile(Due(head.retry_at, head.key, ""))
             head.retry_at = 0

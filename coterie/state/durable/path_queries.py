@@ -10,7 +10,7 @@ from typing import Final, Literal, NamedTuple
 import msgspec
 
 from coterie.state.durable import paths
-from coterie.state.durable.commands import MAX_SHOWN_EVENTS, EventKind, PathEvent, label_in
+from coterie.state.durable.commands import MAX_SHOWN_EVENTS, NODE_WAITS, EventKind, PathEvent, label_in
 from coterie.state.durable.departures import Departed, Scan, ShownEvent, why_unknown
 from coterie.state.durable.repairs import AnyKey, JournalRow, Rows, id_of_message
 from coterie.state.durable.table import ActorTable
@@ -42,6 +42,7 @@ class Group(msgspec.Struct, array_like=True):
     instead: list[ShownEvent]
     count: int = 0
     keys: list[str] = []
+    ended: dict[int, str] = {}  # If an event of `earlier` ends one of the `NODE_WAITS`, this maps its place to the kind of that wait.
 
 
 class BegunMessage(NamedTuple):
@@ -84,16 +85,16 @@ def _groups(table: ActorTable, scan: Scan) -> list[Group]:
     groups: dict[str, Group] = {}
     for departed in scan.departed():
         if (group := groups.get(path_id := departed.id)) is None:
-            earlier, unlisted = _earlier(departed, _events(table, scan, departed.party.actor, departed.row))
-            group = groups[path_id] = Group(path_id, earlier, unlisted, list(map(departed.shown, departed.departure.instead)))
+            earlier, unlisted, ended = _earlier(departed, _events(table, scan, departed.party.actor, departed.row))
+            group = groups[path_id] = Group(path_id, earlier, unlisted, list(map(departed.shown, departed.departure.instead)), ended=ended)
         group.count += 1
         if departed.party.key and len(group.keys) < MAX_KEYS:
             group.keys.append(departed.party.key)
     return list(groups.values())
 
 
-def _earlier(departed: Departed, events: list[PathEvent]) -> tuple[list[tuple[ShownEvent, Fate]], int]:
-    """Return the beginnings of a path with its missed ends, and count those left out."""
+def _earlier(departed: Departed, events: list[PathEvent]) -> tuple[list[tuple[ShownEvent, Fate]], int, dict[int, str]]:
+    """Return the fields `earlier`, `unlisted` and `ended` of a `Group`."""
     expected = {(each.kind, each.wait): each for each in departed.departure.expected}
     # A wait begins again after a waiver, and ends again after its end was forgotten. Only the latest such event counts.
     places = {(each.kind, each.wait): place for place, each in enumerate(events)}
@@ -105,7 +106,10 @@ def _earlier(departed: Departed, events: list[PathEvent]) -> tuple[list[tuple[Sh
     for place in known:
         is_waived = places.get((EventKind.WAIVED, events[place].wait), -1) > place
         listed[place] = departed.shown(events[place]), "waived" if is_waived else "reached"
-    return [listed[place] for place in sorted(listed)], len(others) - len(known)
+    kinds = {each.wait: each.kind.value for each in events if each.kind in NODE_WAITS}
+    ends = {at: events[place].wait for at, place in enumerate(sorted(listed)) if events[place].kind is EventKind.ENDED}
+    ended = {at: kinds[wait] for at, wait in ends.items() if wait in kinds}
+    return [listed[place] for place in sorted(listed)], len(others) - len(known), ended
 
 
 def _begun_messages(table: ActorTable, scan: Scan, query: PathQuery) -> list[BegunMessage]:

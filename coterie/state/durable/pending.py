@@ -13,10 +13,15 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from coterie.state.durable.asks import Party
+from coterie.state.durable.commands import mark_of
 from coterie.state.durable.table import ActorTable
+from coterie.state.durable.waiting_calls import WaitingCalls
 
 QUERIES: Final = ("pending_work", "pending_timers")
 MAX_TIMERS: Final = 10_000  # An answer has at most this many timers plus one. The extra timer shows that the list is incomplete.
+REACTION: Final = 1.0  # A call that begins nothing within this many seconds after an outcome only waits again.
+ROUNDING: Final = 0.001  # The times of a journal's entries may be off by this many seconds.
 
 
 class ActorWork(NamedTuple):
@@ -25,6 +30,7 @@ class ActorWork(NamedTuple):
     is_paused: bool
     is_held_up: bool  # This is true if all the actor's messages wait for a retry, an operator or another actor.
     has_topics: bool
+    only_waits: bool = False  # This is true if all the actor's messages sleep, wait for signals, or are behind a call that does so.
 
 
 class PendingWork(NamedTuple):
@@ -62,12 +68,31 @@ def _work_of(table: ActorTable, name: str, wall: float) -> ActorWork:
     if (keys := table.keyed.get(name)) is not None:
         is_calling = any(key not in asking for held in keys.grants.held.values() for key in held)
         has_line = any(line != keys.rows.counters.parked for line in keys.rows.lines)
+        could_go_on = keys.rows.lines or keys.rows.stuck or due
+        if keys.rows.mail and not could_go_on and all(_rests(table, Party(name, key), wall) for key in keys.grants):
+            return ActorWork(0, False, is_paused, True, False, only_waits=True)
         return ActorWork(len(keys.rows.mail) + due, False, is_paused, is_paused or not (is_calling or has_line or due), False)
     has_given_up = actor.condition in ("failed", "stopped")
     expects_turn = not actor.token or table.holder(name) is not None
     is_starting = expects_turn and not (is_paused or has_given_up or table.runs(actor))
     is_held_up = is_paused or has_given_up or actor.retry is not None or bool(asking)
+    if not due and _rests(table, Party(name, ""), wall):
+        return ActorWork(0, is_starting, is_paused, True, bool(actor.topics), only_waits=True)
     return ActorWork(actor.received - actor.handled + due, is_starting, is_paused, is_held_up, bool(actor.topics))
+
+
+def _rests(table: ActorTable, party: Party, wall: float) -> bool:
+    """Return whether a call in a process only waits, and has taken all its outcomes."""
+    calls = WaitingCalls(table)
+    if not calls.only_waits(party):
+        return False
+    if (wait := next(table.waits.of(party), None)) is None:
+        return True
+    # One of several waits may have just ended. The call has then reacted once it has begun a further wait, or has had time for that.
+    entries = [each for each in calls.entries_beside(party, wait) if not mark_of(each)]
+    latest_outcome = max((each.since + each.took for each in entries if each.size), default=0.0)
+    latest_beginning = max((each.since for each in entries if not each.size), default=0.0)
+    return latest_outcome <= max(latest_beginning + ROUNDING, wall - REACTION)
 
 
 def _timers(table: ActorTable, actor: str, key: str, name: str) -> Iterator[PendingTimer]:

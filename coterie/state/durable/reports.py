@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import copy
 from collections import Counter
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from itertools import filterfalse, islice
 from typing import Final, NamedTuple
 
@@ -21,7 +21,7 @@ from coterie.proto.command import CHANNELS
 from coterie.proto.formats import FORMAT_11
 from coterie.proto.status_warnings import StatusWarning
 from coterie.state.durable.ask_rates import INTERVAL, AskRates, Sample, why_overloaded
-from coterie.state.durable.asks import Waiters
+from coterie.state.durable.asks import Party, Waiters
 from coterie.state.durable.calls import FAILED, FAILED_AGAIN, Tally
 from coterie.state.durable.commands import KEYS, LARGE_STATE, MAX_DATA, UNTIL_RETRY, ActorRecord, SendMail, lost_to_damage
 from coterie.state.durable.findings import explain, where_to_look
@@ -30,6 +30,7 @@ from coterie.state.durable.keys import Keys
 from coterie.state.durable.row_budget import budget_warnings
 from coterie.state.durable.table import DELETED, ActorTable
 from coterie.state.durable.timers import NEVER
+from coterie.state.durable.waiting_calls import STILL_WAITS, WaitingCalls
 from coterie.state.locks import LockRequest
 from coterie.state.maps import StoredValue
 from coterie.state.positions import BEGUN, NEXT, PREFIX, TOKEN, number
@@ -49,6 +50,7 @@ LONG_WAIT: Final = 300.0  # A message may wait this many seconds for a working a
 ON_TIME: Final = 1.0  # Timers count as on time if they are at most this many seconds late, as on a busy cluster.
 SAMPLE: Final = 8  # To find the oldest message, we sample this many keys from each line, from each worker, and from the stuck keys.
 MOST_HUNG: Final = 16  # At most this many keys of each worker can count as hung.
+SEARCHED: Final = 32  # To find one that doesn't only wait, we look at this many grants of each worker, and asks to each callee.
 MOST_WARNINGS: Final = 20
 MAX_ERROR: Final = 500  # An error is cut to this many characters, so that the status of many actors stays small.
 ACTOR_ERROR: Final = "; its error: "  # In a warning, this text comes before the error, which may contain private data.
@@ -57,11 +59,12 @@ _LIMITS: Final = SendMail("", [])
 
 
 class OldestGrant(NamedTuple):
-    """One of a worker's oldest grants, among keys that wait for no actor."""
+    """One of a worker's oldest grants, among keys that wait for no actor or signal."""
 
     node: str
     lock: str
     number: int
+    waited_until: float = 0.0  # Each wait of the key changes this time, so a call that keeps polling doesn't hang.
 
 
 class KeyFacts(NamedTuple):
@@ -84,6 +87,7 @@ class KeyFacts(NamedTuple):
     rows: int = 0
     row_bytes: int = 0
     row_budget: int = 0
+    are_all_away: bool = False  # This is true if each key with mail has left its process to wait, so that none needs a worker.
 
 
 class AskFacts(NamedTuple):
@@ -93,6 +97,13 @@ class AskFacts(NamedTuple):
     since: float | None = None  # The Unix time at which the longest wait began.
     callers: int = 0
     busiest: str = ""  # The name of the callee with the most waiting asks.
+    # The time in which a callee sleeps or waits for a signal is no delay. If the oldest ask has had such time, this field has the start of
+    # the longest delay among a sample of the asks, with the callee's name. That start is `STILL_WAITS` if all those callees only wait.
+    delayed: tuple[float, str] | None = None
+
+    @property
+    def longest_delay(self) -> tuple[float, str]:
+        return self.delayed or ((STILL_WAITS, "") if self.since is None else (self.since, self.callees[0]))
 
 
 class ActorFacts(NamedTuple):
@@ -115,6 +126,8 @@ class ActorFacts(NamedTuple):
     unkept: int = 0  # The number of dead letters among `letters` that exist only on the topic.
     calls: Mapping[str, Tally] = {}  # This maps each method to the totals of its calls.
     missing: Mapping[str, int] = {}  # This maps each method that no running process has to the number of its timers.
+    open_waits: int = 0
+    only_waits: bool = False  # This is true if a named actor's call sleeps or waits for a signal, directly or through its asks.
 
     def stored(self, key: str) -> int:
         return number(self.positions[key].value) if key in self.positions else 0
@@ -178,24 +191,31 @@ def _facts(state: SharedState, name: str) -> ActorFacts:
     runs = table.runs(table[name]) if keys is None else bool(processes)
     is_outdated = keys is None and runs and table.format >= FORMAT_11 and not table[name].keeps_outcomes
     unkept = table.unkept[name].number if name in table.unkept else 0
+    calls = WaitingCalls(table)
+
+    def waited_until(key: str) -> float:
+        return calls.waited_until(Party(name, key))
+
     return ActorFacts(
         name=name,
         record=copy.copy(table[name]),
         holder=table.holder(name),
         processes=processes,
         positions=dict(state.maps.get(PREFIX + name, {})),
-        keys=None if keys is None else _key_facts(keys, waiters.keys),
-        oldest_mail=table.oldest_mail(name) if keys is None else _oldest_key_mail(keys),
+        keys=None if keys is None else _key_facts(keys, waiters.keys, waited_until),
+        oldest_mail=table.oldest_mail(name) if keys is None else _oldest_key_mail(keys, waited_until),
         timers=len(table.timers[name].rows),
         next_due=table.timers[name].next_due,
         letters=len(table.open_letters[name]) + unkept,
         unkept=unkept,
         calls=dict(table.calls[name].tallies),
         missing=table.missing_methods(name),
-        asks=_ask_facts(waiters) if runs else AskFacts(),
+        asks=_ask_facts(waiters, calls) if runs else AskFacts(),
         patience=patience_for(table, name),
         is_outdated=is_outdated,
         is_withheld=is_outdated and not table[name].paused_at and _is_withheld(table, name),
+        open_waits=len(table.waits[name]),
+        only_waits=keys is None and waited_until("") == STILL_WAITS,
     )
 
 
@@ -204,16 +224,22 @@ def _is_withheld(table: ActorTable, name: str) -> bool:
     return page.more and not page.messages
 
 
-def _ask_facts(waiters: Waiters) -> AskFacts:
+def _ask_facts(waiters: Waiters, calls: WaitingCalls) -> AskFacts:
     oldest = sorted((next(iter(asks)).since, callee) for callee, asks in waiters.by_callee.items())
     busiest = max(waiters.by_callee, key=lambda callee: len(waiters.by_callee[callee]), default="")
-    return AskFacts(tuple(callee for _, callee in oldest[:MAX_CALLEES]), oldest[0][0] if oldest else None, len(waiters.keys), busiest)
+    facts = AskFacts(tuple(callee for _, callee in oldest[:MAX_CALLEES]), oldest[0][0] if oldest else None, len(waiters.keys), busiest)
+    if not oldest or not calls.waited_until(next(iter(waiters.by_callee[oldest[0][1]])).callee):
+        return facts
+    sample = (ask for callee in facts.callees for ask in islice(waiters.by_callee[callee], SEARCHED))
+    return facts._replace(delayed=min((max(ask.since, calls.waited_until(ask.callee)), ask.callee.actor) for ask in sample))
 
 
-def _key_facts(keys: Keys, asking: Container[str]) -> KeyFacts:
+def _key_facts(keys: Keys, asking: Container[str], waited_until: Callable[[str], float]) -> KeyFacts:
     rows = keys.rows
     stuck = max(map(rows.head, islice(rows.stuck, SAMPLE)), key=needs_retry, default=None)
-    oldest = (held[key] for held in keys.grants.held.values() for key in islice(filterfalse(asking.__contains__, held), MOST_HUNG))
+    oldest = (
+        held[key] for held in keys.grants.held.values() for key in _working(filterfalse(asking.__contains__, held), waited_until, MOST_HUNG)
+    )
     has_no_mail_room = len(rows.mail) >= _LIMITS.class_most or rows.counters.mail_bytes >= _LIMITS.class_bytes
     return KeyFacts(
         stored=len(rows.heads),
@@ -223,7 +249,7 @@ def _key_facts(keys: Keys, asking: Container[str]) -> KeyFacts:
         state_bytes=rows.counters.state_bytes,
         is_full=has_no_mail_room or len(rows.heads) >= _LIMITS.most_keys or len(keys.timers.rows) >= _LIMITS.most_timers,
         error="" if stuck is None else stuck.error,
-        grants=tuple(OldestGrant(keys.grants.workers[each.lock].node, each.lock, each.number) for each in oldest),
+        grants=tuple(OldestGrant(keys.grants.workers[each.lock].node, each.lock, each.number, waited_until(each.key)) for each in oldest),
         large=rows.counters.large,
         at_limit=sum(worker.only_awaited for worker in keys.grants.workers.values()),
         held_up_limit=max((worker.held_up_limit for worker in keys.grants.workers.values()), default=0),
@@ -232,22 +258,30 @@ def _key_facts(keys: Keys, asking: Container[str]) -> KeyFacts:
         rows=rows.counters.row_count,
         row_bytes=rows.counters.row_bytes,
         row_budget=rows.counters.row_budget,
+        are_all_away=not (rows.lines or rows.stuck or keys.grants),
     )
 
 
-def _oldest_key_mail(keys: Keys) -> float | None:
-    """Return when the oldest message has arrived. No index has that, so use a sample."""
+def _working(keys: Iterable[str], waited_until: Callable[[str], float], most: int) -> Iterator[str]:
+    """Yield the first keys whose calls don't only wait."""
+    return islice((key for key in islice(keys, SEARCHED) if waited_until(key) != STILL_WAITS), most)
+
+
+def _oldest_key_mail(keys: Keys, waited_until: Callable[[str], float]) -> float | None:
+    """Return since when the oldest message is due. No index has that, so use a sample."""
     rows = keys.rows
     sample = [
         *(each.key for line in rows.lines.values() for each in islice(line, SAMPLE)),
-        *(key for held in keys.grants.held.values() for key in islice(held, SAMPLE)),
+        *(key for held in keys.grants.held.values() for key in _working(held, waited_until, SAMPLE)),
         *islice(rows.stuck, SAMPLE),
     ]
     if not (heads := [head for head in map(rows.head, sample) if head.waiting]):
         return None
     # Messages may be large, so we read only the first message of the two keys that most likely have the oldest.
-    likeliest = min(heads, key=lambda head: head.since), max(heads, key=lambda head: head.waiting)
-    return min(next(rows.messages(head)).message.time for head in likeliest)
+    # A key in a line may have a further wait that is still open, so only a granted key can be one that only waits.
+    due = {head.key: waited_until(head.key) if head.key in keys.grants else head.waited_until for head in heads}
+    likeliest = min(heads, key=lambda head: max(head.since, due[head.key])), max(heads, key=lambda head: head.waiting)
+    return min(max(next(rows.messages(head)).message.time, due[head.key]) for head in likeliest)
 
 
 def belongs_to_class(state: SharedState, name: str) -> bool:
@@ -280,6 +314,7 @@ class ActorMonitor:
         self._since: dict[tuple[object, ...], float] = {}  # This maps each situation that still lasts to the time at which we first saw it.
         self._before: dict[tuple[object, ...], float] = {}  # This is `_since` as it was after the previous report.
         self._rates: dict[str, AskRates] = {}  # This maps the name of each actor to its recent rates of asks.
+        self._waited_at: dict[str, float] = {}  # This maps a named actor to the Unix time at which we last saw that it only waits.
 
     def forget(self) -> None:
         """Don't count the time so far against any actor."""
@@ -291,6 +326,7 @@ class ActorMonitor:
         self._before = self._since
         self._since = {}
         self._rates = {facts.name: self._rates.get(facts.name) or AskRates() for facts in actors}
+        self._waited_at = {facts.name: wall if facts.only_waits else self._waited_at.get(facts.name, 0.0) for facts in actors}
         rows = []
         warnings: list[StatusWarning] = []
         for facts in actors:
@@ -300,12 +336,15 @@ class ActorMonitor:
             row = _row(facts, record, wall)
             if record.paused_at:  # The timers of a paused actor are meant to wait, so they don't count as late.
                 row = attrs.evolve(row, timer_delay=0.0)
+            if row.oldest_wait is not None and (waited_at := self._waited_at[row.name]):
+                row = attrs.evolve(row, oldest_wait=None if facts.only_waits else max(0.0, min(row.oldest_wait, wall - waited_at)))
             if facts.keys is None:
                 row, problems = self._of_named(row, facts, record, backlog, now, wall, hosts)
             else:
                 row, problems = self._of_keys(row, facts.keys, facts.asks, record, now, hosts)
-            if row.oldest_ask is not None and min(self._lasted(now, "asking", row.name), row.oldest_ask) >= HUNG + facts.patience:
-                problems["asking"] = warning_kinds.ACTOR_ASKING(_why_asking(row))
+            since, callee = facts.asks.longest_delay
+            if since != STILL_WAITS and min(self._lasted(now, "asking", row.name), wall - since) >= HUNG + facts.patience:
+                problems["asking"] = warning_kinds.ACTOR_ASKING(_why_asking(row, callee, wall - since))
             if facts.keys is not None and facts.keys.at_limit and facts.asks.callees:
                 problems["asking"] = warning_kinds.ACTOR_ASKING(_why_at_limit(facts.keys, facts.asks))
             if record.paused_at:
@@ -334,7 +373,7 @@ class ActorMonitor:
 
     def _overload(self, facts: ActorFacts, record: ActorRecord, row: ActorStatus, now: float) -> Iterator[StatusWarning]:
         keys = facts.keys or KeyFacts()
-        is_held_up = bool(keys.stuck) or (row.oldest_ask or 0.0) >= INTERVAL
+        is_held_up = bool(keys.stuck or facts.open_waits) or (row.oldest_ask or 0.0) >= INTERVAL
         rates = self._rates[facts.name]
         rates.add(Sample(now, record, keys.asks_in_line, frozenset(keys.grants), is_held_up))
         if (overload := rates.overload) is not None:
@@ -346,7 +385,7 @@ class ActorMonitor:
         waiting = record.received - record.handled + backlog.waiting[facts.name]
         token = facts.holder.token if facts.holder is not None else 0
         progress = record.handled + backlog.passed[facts.name]
-        could_go_on = bool(waiting) and not facts.asks.callees and not record.paused_at
+        could_go_on = bool(waiting) and not facts.asks.callees and not record.paused_at and not facts.only_waits
         # The timeout of a call extends the limit only while a process has the turn, since no call runs otherwise.
         limit = STALLED_AFTER + (record.timeout if token else 0.0)
         stalled = could_go_on and self._lasted(now, "waiting", facts.name, token, progress) >= limit
@@ -381,9 +420,10 @@ class ActorMonitor:
             row = attrs.evolve(row, rows=keys.rows, row_bytes=keys.row_bytes, row_budget=keys.row_budget or None)
         limit = HUNG + record.timeout
         grants = () if record.paused_at else keys.grants
-        hung = [grant for grant in grants if self._lasted(now, "granted", grant.lock, grant.number) >= limit]
+        hung = [grant for grant in grants if self._lasted(now, "granted", grant.lock, grant.number, grant.waited_until) >= limit]
         row = attrs.evolve(row, hung_keys=len(hung))
-        is_absent = bool(keys.waiting) and row.condition == "absent" and self._lasted(now, "absent", row.name) >= STALLED_AFTER
+        needs_worker = bool(keys.waiting) and not keys.are_all_away
+        is_absent = needs_worker and row.condition == "absent" and self._lasted(now, "absent", row.name) >= STALLED_AFTER
         return row, _by_problem(_key_problems(row, keys, hung, limit, is_absent, hosts))
 
 
@@ -411,6 +451,7 @@ def _row(facts: ActorFacts, record: ActorRecord, wall: float) -> ActorStatus:
         calls=sum(sum(each.outcomes) for each in facts.calls.values()),
         failed_calls=sum(each.outcomes[FAILED] + each.outcomes[FAILED_AGAIN] for each in facts.calls.values()),
         waits_for=facts.asks.callees,
+        open_waits=facts.open_waits,
         oldest_ask=None if facts.asks.since is None else max(0.0, wall - facts.asks.since),
     )
 
@@ -576,7 +617,8 @@ def _why_at_limit(keys: KeyFacts, asks: AskFacts) -> str:
         return (
             f"has keys ({asks.callers:,}) that wait, most of all for the actor {asks.busiest!r}, and a process is at its limit of "
             f"{keys.held_up_limit:,} calls whose callee is pausing before a retry, so new calls wait; "
-            "correct that callee's error and run `coterie actors retry` for it, or start more processes"
+            "correct that callee's error and run `coterie actors retry` for it, or start more processes; "
+            "a callee that sleeps or waits for a signal counts too, unless its callers have strict=True"
         )
     return (
         f"has keys ({asks.callers:,}) that wait, most of all for the actor {asks.busiest!r}, and some processes ({keys.at_limit:,}) "
@@ -584,9 +626,9 @@ def _why_at_limit(keys: KeyFacts, asks: AskFacts) -> str:
     )
 
 
-def _why_asking(actor: ActorStatus) -> str:
+def _why_asking(actor: ActorStatus, callee: str, seconds: float) -> str:
     name = as_argument(actor.name)
-    wait = f"has waited for the actor {actor.waits_for[0]!r} for {brief_duration(actor.oldest_ask or 0)}"
+    wait = f"has waited for the actor {callee!r} for {brief_duration(seconds)}"
     remedy = "and find out why that actor doesn't answer"
     if actor.kind == "keys":
         return f"has a key that {wait}; see `coterie actors keys --stuck {name}`, {remedy}"

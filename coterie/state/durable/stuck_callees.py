@@ -1,6 +1,7 @@
 """Reads which keys wait for a stuck actor, directly or through a chain of asks.
 
-An actor is stuck while it retries its first message, or while no process can read its key's state. No rule depends on this read.
+An actor is stuck while it retries its first message, or while no process can read its key's state. One that sleeps or waits for a signal
+holds up its callers in the same way. No rule depends on this read.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ def answer(table: ActorTable, data: bytes) -> list[str]:
     """Return those of the given keys that wait for a stuck actor. Raises DecodeError."""
     name, keys = _REQUEST.decode(data)
     callers = _callers_by_callee(table, [Party(name, key) for key in keys])
-    unvisited = [callee for callee, waiting in callers.items() if waiting and _is_stuck(table, callee)]
+    unvisited = [callee for callee, waiting in callers.items() if waiting and (_is_stuck(table, callee) or any(table.waits.of(callee)))]
     held_up: set[Party] = set()
     while unvisited:
         new = callers[unvisited.pop()] - held_up

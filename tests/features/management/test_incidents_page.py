@@ -69,6 +69,12 @@ class Account(ClusterActor[Wallet]):
         return self.state.balance
 
 
+class Order(ClusterActor[int]):
+    def place(self, signal: str) -> None:
+        self.node.step("hold", lambda: 1)
+        self.node.sleep(self.node.wait_for(signal, str, timeout="3d"), "1h")
+
+
 class Page(Browser):
     def __init__(self, node, folder: Path) -> None:
         super().__init__(folder / "profile")
@@ -214,6 +220,26 @@ def test_calls_without_a_history_are_retried_and_cancelled(page):
     page.press("hung")
     page.wait_for('history="7d"', "[data-id=past]")
     GATE.set()
+
+
+def test_a_waiting_call_gets_its_signal(page):
+    signal = HOSTILE.replace("\n", "")
+    page.node.register(Order, name="order", each="key", strict=True)
+    page.node.actor_named("order", Order, key="ada").tell(Order.place, "approval")
+    page.node.actor_named("order", Order, key=HOSTILE).tell(Order.place, signal)
+    page.visit("")
+    page.press("2 open waits")
+    page.wait_for("waits for the signal approval", "[data-id=waits]")
+    page.wait_for("in 3\xa0days", "[data-id=waits]")
+    page.check_widths("waits")
+    page.press("ada")
+    page.wait_for("It waits for the signal approval", "[data-id=mailbox]")
+    page.check_widths("waiting-key")
+    for answer, outcome in (("später", "the value is not JSON"), ('"später"', "The signal is stored.")):
+        page.run(f"void (window.prompt = () => {answer!r})")
+        page.press("Signal", "#view button")
+        page.wait_for(outcome, "#outcome")
+    page.wait_for("It sleeps in später", "[data-id=mailbox]")
 
 
 def test_a_deletion_shows_the_state_that_it_has_removed(page):

@@ -64,6 +64,8 @@ HTTP = {
     "GET /actor-keys": OPERATE,
     "GET /actor-rows": OPERATE,
     "GET /actor-calls": OPERATE,
+    "GET /actor-waits": OPERATE,
+    "POST /signal-message": OPERATE,
     "GET /actor-methods": READ,
     "GET /actor-paths": OPERATE,
     "GET /actor-patches": OPERATE,
