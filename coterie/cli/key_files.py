@@ -26,7 +26,7 @@ MAX_SHOWN: Final = 10  # kept keys in the note
 def export_keys(target: Target, name: str, prefix: str) -> None:
     """Print the keys of a class as JSON Lines, with their states, timers and rows.
 
-    The application may run meanwhile, but then the keys are from different moments. They don't have the waiting messages.
+    The application may run meanwhile, but then the keys are from different moments. They lack waiting messages, calls and signals.
     Exit code 1: a key kept changing its rows, so pause the class and export again.
     """
     from coterie.actors.errors import CoterieError
@@ -51,7 +51,8 @@ def export_keys(target: Target, name: str, prefix: str) -> None:
         print_note(f'damage on a disk has destroyed the states of some keys ({export.lost:,}); their lines have "lost":true')
     if export.waiting:
         print_note(
-            f"the export lacks the effects of the waiting messages ({export.waiting:,}); let the actor handle them, and export again"
+            f"the export lacks the effects of the waiting messages ({export.waiting:,}), including calls that sleep or wait, and their "
+            "signals; let the actor handle them, and export again"
         )
 
 

@@ -563,6 +563,12 @@ def _pending_lines(pending: Pending, skipped: bool) -> Iterator[str]:
             yield "a timer that you set or import again gets new ids, so it may charge twice; bill with a key of customer and period"
         if actors.due_timers:
             yield "the due timers will fire, although the old cluster may have handled them"
+        if actors.waiting_calls:
+            yield f"calls that sleep or wait for a signal: {actors.waiting_calls:,}, of which {actors.due_calls:,} are overdue"
+            yield "they will continue, although the old cluster may have ended them, and they lack the signals sent after the backup"
+        if actors.due_calls:
+            yield "the overdue sleeps and timeouts end as soon as the node starts, so a signal that you send again comes too late for them"
+        if actors.due_timers or actors.waiting_calls:
             yield f"to review them, start the node with {program()} run before the application, and see {program()} actors"
     if pending.locks:
         yield "these locks stay held, because their holders may still run; if those have ended, start the node and run:"

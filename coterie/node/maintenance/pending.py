@@ -1,4 +1,4 @@
-"""Finds the runs, tasks and timers that a cluster carries out after a restore.
+"""Finds the runs, tasks, timers and waits that a cluster carries out after a restore.
 
 The old cluster may have carried them out after the backup, so an operator must know them.
 """
@@ -6,9 +6,10 @@ The old cluster may have carried them out after the backup, so an operator must 
 from __future__ import annotations
 
 import contextlib
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
-from itertools import islice
+from itertools import groupby, islice
 from typing import NamedTuple
 
 from coterie.actors.buffer.contract import ReplicationBuffer
@@ -18,6 +19,8 @@ from coterie.proto.errors import WireError
 from coterie.proto.raft_messages import COMMAND, LogEntry
 from coterie.proto.record_batch import content_of, decode_timed, is_shared
 from coterie.state.commits import stored_state
+from coterie.state.durable.commands import TIMED_WAITS
+from coterie.state.durable.node_waits import OpenWait
 from coterie.state.jobs import schedules
 from coterie.state.jobs.table import RUNNING, JobRecord
 from coterie.state.ownership import UNTIMED_TTL
@@ -33,12 +36,19 @@ class PendingRun(NamedTuple):
 
 
 class ActorCounts(NamedTuple):
-    """A class with keys counts as one actor."""
+    """A class with keys counts as one actor.
+
+    Attributes:
+        waiting_calls: The calls that sleep, or wait for a signal.
+        due_calls: Those among them with a sleep or a timeout whose time has passed.
+    """
 
     actors: int
     keys: int
     timers: int
     due_timers: int
+    waiting_calls: int
+    due_calls: int
 
 
 class Pending(NamedTuple):
@@ -81,12 +91,21 @@ def count_actors(state: SharedState, now: int) -> ActorCounts | None:
     if not actors:
         return None
     tables = [timers.rows for timers in actors.timers.values()]
+    calls = Counter(is_due for name in actors for is_due in _waiting_calls(actors.waits[name], now))
     return ActorCounts(
         actors=len(actors),
         keys=sum(len(keys.rows.heads) for keys in actors.keyed.values()),
         timers=sum(map(len, tables)),
         due_timers=sum(timer.due <= now for table in tables for timer in table),
+        waiting_calls=calls.total(),
+        due_calls=calls[True],
     )
+
+
+def _waiting_calls(waits: Iterable[OpenWait], now: int) -> Iterator[bool]:
+    """Yield for each call whether one of its waits is due. A key's waits are adjacent."""
+    for _, of_call in groupby((each for each in waits if each.kind in TIMED_WAITS), lambda each: each.key):
+        yield any(0 < each.due <= now for each in of_call)
 
 
 def _pending_runs(job: JobRecord, now: int) -> Iterator[PendingRun]:

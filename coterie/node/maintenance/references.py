@@ -17,12 +17,13 @@ import msgspec
 from coterie.actors.buffer.format import KEY_SHARED, block_key, unpack_document, unpack_rows_head, unpack_state
 from coterie.actors.disk.lmdb_env import META, unpack_sealed, unseal
 from coterie.actors.disk.lmdb_view import LmdbView
+from coterie.node.maintenance import row_check, wait_check
 from coterie.node.maintenance.findings import Reporter
-from coterie.node.maintenance.row_check import CHECKED, RowCheck
+from coterie.node.maintenance.stored_rows import StoredRows
 from coterie.proto.command_state import CHUNKS, decode_block
 from coterie.proto.errors import WireError
 from coterie.state import state as _state  # noqa: F401 - it imports all declarations of tables
-from coterie.state.durable import asks, journal_entries, letters, mailbox, receipts, timers
+from coterie.state.durable import asks, journal_entries, letters, mailbox, node_waits, receipts, timers
 from coterie.state.durable import key_tables as key_rows
 from coterie.state.durable.commands import ActorRecord
 from coterie.state.durable.key_tables import mail_key, row_key
@@ -70,11 +71,14 @@ class References:
         self._open_fates = 0  # in those
         self._unknown: set[str] = set()  # the tables that were reported as such
         self._counters: dict[bytes, key_rows.Counters] = {}  # by the digest of their class
+        self._callers: set[bytes] = set()  # The digests of the actor and of the key for each caller with an open ask.
         try:
             self._load(view.get(META, KEY_SHARED) or b"")
         except _UNDECODABLE:
             self.table = None
-        self._row_check = RowCheck(view, self.table or "", report, seconds)
+        rows = StoredRows(view, self.table or "", seconds)
+        self._row_check = row_check.RowCheck(rows, report)
+        self._wait_check = wait_check.WaitCheck(rows, report, self._callers)
 
     def _load(self, sealed: bytes) -> None:
         head = unpack_sealed(KEY_SHARED, sealed, unpack_rows_head)
@@ -93,6 +97,8 @@ class References:
                 self._last_letter = row[1]
             elif kind == "actor_keys":
                 self._counters[text_key(row[0])] = decode_row(row[1])[0]
+            elif kind == "actor_asks":
+                self._callers.update(text_key(actor) + text_key(key) for (actor, key), *_ in unpack(row[0]))
             elif kind == "actor":
                 actor = msgspec.msgpack.decode(row[0], type=ActorRecord)
                 self._letter_bytes[OPEN_LETTERS.letter + text_key(actor.name)] = actor.letter_bytes
@@ -118,8 +124,10 @@ class References:
             row = kind.decode(body)
             targets = list(self._targets(kind, key, row))
             self._check_letters(self.table, key, body)
-            if kind in CHECKED:
+            if kind in row_check.CHECKED:
                 self._row_check.check_row(kind, key, row)
+            if kind in wait_check.CHECKED:
+                self._wait_check.check_row(kind, key, row)
         except _UNDECODABLE:
             self._report.damage("reference", f"a row of {table_name(key)} can't be decoded")
             return
@@ -272,7 +280,9 @@ def _targets_of_keys(kind: Kind[Any], key: bytes, row: Any) -> Targets:
             elif not row.key:
                 yield mailbox.NAMED_MAIL.letter + actor + number_key(row.seq), None
         case timers.DUE:
-            if row.name:
+            if row.wait:
+                yield node_waits.OPEN_WAITS.letter + actor + row.wait, None
+            elif row.name:
                 yield timers.TIMERS.letter + actor + timer_key(row.key, row.name), None
             else:
                 yield key_rows.HEADS.letter + actor + row_key(row.key), None
@@ -305,6 +315,10 @@ def _targets_of_journals(kind: Kind[Any], key: bytes, row: Any) -> Targets:
                 yield asks.KEPT.letter + party + row.id, None
         case journal_entries.LETTERS:
             yield journal_entries.JOURNALS.letter + actor + row, None
+        case node_waits.OPEN_WAITS:
+            yield journal_entries.ENTRIES.letter + actor + journal_entries.journal_key(row.key, row.topic, row.seq) + row.id, None
+            if row.due:
+                yield timers.DUE.letter + actor + due_key(row.filed), timers.DUE.encode(row.filed)
         case asks.KEPT:
             yield journal_entries.ENTRIES.letter + party + text_key(row.origin.topic) + number_key(row.origin.seq) + key[33:], None
 

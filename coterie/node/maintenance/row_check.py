@@ -5,16 +5,11 @@ It keeps nothing for a key or a row. Each comparison stays within one transactio
 
 from __future__ import annotations
 
-import time
-from collections.abc import Iterator
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
-import msgspec
-
-from coterie.actors.disk.lmdb_env import unseal
-from coterie.actors.disk.lmdb_view import LmdbView
 from coterie.node.maintenance.findings import Reporter
+from coterie.node.maintenance.stored_rows import NoVerdict, StoredRows
 from coterie.state.durable.commands import Shelf
 from coterie.state.durable.key_tables import HEADS, Counters, Head, row_key
 from coterie.state.durable.user_rows import (
@@ -32,30 +27,22 @@ from coterie.state.durable.user_rows import (
 )
 from coterie.state.table_kinds import Kind
 
-V = TypeVar("V")
-
 CHECKED: Final = frozenset((HEADS, OWNERS, ROWS, RETIRED, STAGED))
 
 
-class _NoVerdict(Exception):
-    """A sum takes too long, or needs a damaged row, which the scan reports."""
-
-
 class RowCheck:
-    """`actor` is always the digest of a class's name. All sums may take `seconds`."""
+    """`actor` is always the digest of a class's name."""
 
-    def __init__(self, view: LmdbView, table: str, report: Reporter, seconds: float) -> None:
-        self._view = view
-        self._table = table
+    def __init__(self, rows: StoredRows, report: Reporter) -> None:
+        self._rows = rows
         self._report = report
-        self._end = time.monotonic() + seconds
         self._space = b""  # of the latest row, after its actor
 
     def check_row(self, kind: Kind[Any], key: bytes, row: Any) -> None:
         """Check a decoded row of one of the tables in `CHECKED`."""
         actor = kind.actor_in(key)
         rest = key[kind.prefix_bytes :]
-        with suppress(_NoVerdict):
+        with suppress(NoVerdict):
             if kind is HEADS:
                 self._check_head(actor, row)
             elif kind is OWNERS:
@@ -68,19 +55,19 @@ class RowCheck:
                 self._report.damage("reference", "rows of a key are both in use and deleted")
 
     def _is_in_use(self, space: bytes) -> bool:
-        return self._get(OWNERS, space) is not None or self._get(STAGED, space) is not None
+        return self._rows.get(OWNERS, space) is not None or self._rows.get(STAGED, space) is not None
 
     def _check_head(self, actor: bytes, head: Head) -> None:
         for name, shelf in head.shelves.items():
-            if self._get(OWNERS, actor + shelf.space) != Owner(head.key, name):
+            if self._rows.get(OWNERS, actor + shelf.space) != Owner(head.key, name):
                 self._report.damage("reference", f"the rows {name!r} of a key have no owner, or another one")
 
     def _check_owner(self, actor: bytes, space: bytes, owner: Owner) -> None:
-        head = self._get(HEADS, actor + row_key(owner.key))
+        head = self._rows.get(HEADS, actor + row_key(owner.key))
         shelf = None if head is None else head.shelves.get(owner.name)
         if shelf is None or shelf.space != space:
             self._report.damage("reference", f"the rows {owner.name!r} belong to a key that doesn't have them")
-        elif self._get(STAGED, actor + space) is not None:
+        elif self._rows.get(STAGED, actor + space) is not None:
             self._report.damage("reference", f"the rows {owner.name!r} belong both to a key and to an unfinished import")
         else:
             self._check_shelf(actor, shelf, f"a key's {owner.name!r}")
@@ -88,7 +75,7 @@ class RowCheck:
     def _check_shelf(self, actor: bytes, shelf: Shelf, whose: str) -> None:
         lowest, highest = (TEXT, TEXT + TOP) if shelf.is_text else (NUMBER, number_id(shelf.last))
         count = size = strays = 0
-        for row, data in self._scan(ROWS, actor + shelf.space):
+        for row, data in self._rows.scan(ROWS, actor + shelf.space):
             count += 1
             size += size_of_row(row, data)
             strays += not lowest <= row <= highest
@@ -101,16 +88,16 @@ class RowCheck:
             return
         self._space = actor + space
         if not self._is_in_use(actor + space):
-            start = self._get(RETIRED, actor + space)
+            start = self._rows.get(RETIRED, actor + space)
             if start is None or row < start:
                 self._report.damage("reference", "some rows belong to no key, and no sweep would remove them")
 
     def check_counters(self, actor: bytes, counters: Counters) -> None:
         """Compare the counters of a class with the sums of its shelves."""
         count = size = 0
-        with suppress(_NoVerdict):
-            has_rows = any(self._scan(OWNERS, actor))  # other classes shall not pay for a second scan
-            for _, head in self._scan(HEADS, actor) if has_rows else ():
+        with suppress(NoVerdict):
+            has_rows = any(self._rows.scan(OWNERS, actor))  # other classes shall not pay for a second scan
+            for _, head in self._rows.scan(HEADS, actor) if has_rows else ():
                 count += sum(shelf.rows for shelf in head.shelves.values())
                 size += sum(shelf.size for shelf in head.shelves.values())
             self._compare("a class", (count, size), (counters.row_count, counters.row_bytes))
@@ -118,24 +105,3 @@ class RowCheck:
     def _compare(self, whose: str, found: tuple[int, int], counted: tuple[int, int]) -> None:
         if found != counted:
             self._report.damage("count", f"{whose} has {found[0]} rows of {found[1]} bytes, but has counted {counted[0]} of {counted[1]}")
-
-    def _get(self, kind: Kind[V], key: bytes) -> V | None:
-        sealed = self._view.get(self._table, kind.letter + key)
-        return None if sealed is None else _decoded(kind, kind.letter + key, sealed)
-
-    def _scan(self, kind: Kind[V], start: bytes) -> Iterator[tuple[bytes, V]]:
-        """Yield the rows whose keys begin with `start`, which they then lack."""
-        prefix = kind.letter + start
-        for key, sealed in self._view.rows(self._table, prefix):
-            if not key.startswith(prefix):
-                return
-            if time.monotonic() > self._end:
-                raise _NoVerdict
-            yield key[len(prefix) :], _decoded(kind, key, sealed)
-
-
-def _decoded(kind: Kind[V], key: bytes, sealed: bytes) -> V:
-    try:
-        return kind.decode(unseal(key, sealed) or b"")
-    except msgspec.DecodeError:
-        raise _NoVerdict from None

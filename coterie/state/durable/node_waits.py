@@ -139,7 +139,7 @@ class NodeWaits(dict[str, Table[OpenWait]]):
             self._search(party.actor, opened)
         # A value that was there before the first beginning counts in any case, whatever the clocks of two nodes say.
         elif signal is not None and (first is None or not due or signal.time < due):
-            self._end(party.actor, opened, _outcome_for(signal))
+            self._end(party.actor, opened, outcome_for(signal))
         elif 0 < due <= now:
             self._end(party.actor, opened, Output("reply", "", b""))
         else:
@@ -153,7 +153,7 @@ class NodeWaits(dict[str, Table[OpenWait]]):
         if entry is None or answer is None or kind_of_wait(entry) is not EventKind.WAIT_FOR:
             return None
         number = (answer.reply.headers or {}).get(_NUMBER, "0")
-        self._table.signals.drop(party.actor, row, entry.label, int(number) if number.isdecimal() else 0)
+        self._table.signals.drop(party.actor, row, entry.label, int(number) if number.isdecimal() else 0, answer.reply.data)
         # Each later attempt must pass this value too, even if a deploy has changed the type since.
         kept.replace(row[:16] + wait.dropped, answer._replace(reply=Output("reply", DROPPED, b"")))
         return entry
@@ -200,7 +200,7 @@ class NodeWaits(dict[str, Table[OpenWait]]):
         for wait in list(self._with_prefix(party.actor, _prefix(party.key, EventKind.WAIT_FOR, name))):
             if signal is not None and (wait.topic, wait.seq) == identity[:2]:
                 self._close(party.actor, wait)
-                self._end(party.actor, wait, Output("reply", "", b"") if 0 < wait.due <= signal.time else _outcome_for(signal))
+                self._end(party.actor, wait, Output("reply", "", b"") if 0 < wait.due <= signal.time else outcome_for(signal))
 
     def _search(self, actor: str, wait: OpenWait) -> None:
         """Take one step of an actor's signal or cancel, whose wait is not open."""
@@ -222,7 +222,7 @@ class NodeWaits(dict[str, Table[OpenWait]]):
             self._end(actor, wait, Output("reply", "", result.text.encode()))
 
 
-def _outcome_for(signal: Signal) -> Output:
+def outcome_for(signal: Signal) -> Output:
     return Output("reply", SIGNALLED, signal.data, {_NUMBER: str(signal.number)} | ({CLASS_HEADER: signal.cls} if signal.cls else {}))
 
 

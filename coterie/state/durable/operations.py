@@ -20,6 +20,7 @@ from coterie.state.durable.commands import (
     ENDED,
     ERROR_DETAILS,
     SKIPPED,
+    TIMED_WAITS,
     ActorRecord,
     ChangeKey,
     DismissLetters,
@@ -29,6 +30,7 @@ from coterie.state.durable.commands import (
     Output,
     ReplaceState,
     Run,
+    kind_of_wait,
     label_in,
     mark_of,
     unknown_actor,
@@ -323,10 +325,14 @@ def progress_of_first(table: ActorTable, party: Party) -> Progress | None:
     finished: list[str] = []
     unfinished: list[str] = []
     for entry in sorted(table.journals.entries(actor.name, journal_key(party.key, *place)), key=lambda entry: entry.begun):
-        if mark_of(entry):
+        kind = kind_of_wait(entry)
+        if mark_of(entry) or kind in TIMED_WAITS:  # A sleep or a `wait_for` has no effect that an operator must check.
             continue
-        # The name omits the callee's key, because these names appear in the audit log.
-        name = (entry.label or "an ask") if entry.callee is None else f"{entry.callee.actor}.{entry.label or 'on_receive()'}"
+        # The name omits the callee's key and the name of a signal, because these names appear in the audit log.
+        if kind is not None:
+            name = f"a {kind.value}"
+        else:
+            name = (entry.label or "an ask") if entry.callee is None else f"{entry.callee.actor}.{entry.label or 'on_receive()'}"
         if not entry.size:
             unfinished.append(name)
         elif entry.failure is None:

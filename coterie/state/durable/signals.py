@@ -83,11 +83,19 @@ class Signals(dict[str, Table[Signal]]):
         if (signal := self.first(actor, row, name)) is not None:
             self[actor].replace(signal.row, signal._replace(fate="used"))
 
-    def drop(self, actor: str, row: bytes, name: str, number: int) -> None:
-        if (signal := self[actor].get(row + text_key(name) + number_key(number))) is not None:
+    def drop(self, actor: str, row: bytes, name: str, number: int, data: bytes) -> None:
+        # After a requeue, the numbers begin again, so another value may have this one.
+        if (signal := self[actor].get(row + text_key(name) + number_key(number))) is not None and signal.data == data:
             self[actor].replace(signal.row, signal._replace(data=b"", cls="", fate="dropped"))
 
     def forget(self, actor: str, row: bytes) -> None:
         """Remove the signals of a message that has ended."""
         for signal in self.of(actor, row):
             self[actor].remove(signal.row)
+
+    def drop_some(self, actor: str, most: int, most_bytes: int) -> int:
+        """Remove some signals of a deleted actor. Returns how many are left."""
+        while self[actor] and most > 0 and most_bytes >= 0:
+            most_bytes -= self[actor].remove_first()
+            most -= 1
+        return len(self[actor])

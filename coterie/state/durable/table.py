@@ -763,6 +763,13 @@ class ActorTable(dict[str, ActorRecord]):
                 count += 1
         return sum(map(len, tables))
 
+    def _drop_keys(self, keys: Keys) -> int:
+        """Remove some keys of a class that is being deleted, and count the rest."""
+        left = keys.drop_some()
+        if keys.rows.user.retired:  # The next delete command may never come, so a review must sweep the deleted rows.
+            self.unreviewed.add(keys.record.name)
+        return left
+
     def delete(self, command: DeleteActor, index: int) -> Result:
         name = command.actor
         if (actor := self.get(name)) is None:
@@ -770,12 +777,11 @@ class ActorTable(dict[str, ActorRecord]):
         keys = self.keyed.get(name)
         if (holder := self.holder(name) or (next(iter(keys.grants.workers.values()), None) if keys is not None else None)) is not None:
             return Refused(f"a process on {holder.node!r} has the actor {name!r}; stop the processes that have it, and then delete it")
-        if keys is not None:
-            left = keys.drop_some()
-            if keys.rows.user.retired:  # The next delete command may never come, so a review must sweep the deleted rows.
-                self.unreviewed.add(name)
-            if left:
-                return Counted(left)
+        # Signals go before their messages, because the next delete command may never come.
+        if left := self.signals.drop_some(name, DELETE_STEP, command.step_bytes):
+            return Counted(left)
+        if keys is not None and (left := self._drop_keys(keys)):
+            return Counted(left)
         after_step = actor.mail_bytes - command.step_bytes
         while actor.handled < actor.received:
             if actor.mail_bytes < after_step:

@@ -20,6 +20,7 @@ from coterie.node.maintenance.salvage.losses import Loss, Unsalvageable
 from coterie.node.maintenance.salvage.part import Part, Remains
 from coterie.node.maintenance.salvage.repairs import LaterRepairs
 from coterie.node.maintenance.salvage.timers import OldTimers, message_of
+from coterie.node.maintenance.salvage.waits import OldWaits
 from coterie.proto.formats import FORMAT_9, FORMAT_11
 from coterie.proto.record_batch import NUMBER_HEADER
 from coterie.state.commands import Command
@@ -66,7 +67,8 @@ class Actors(Part):
         self._keys = {name: OldKeys(old, state, name, self._timers[name]) for name in state.actors.keyed}
         self._letters = OldLetters(old, state.actors)
         self._repairs = LaterRepairs(old, state.actors, self._letters)
-        self._journals = OldJournals(old, state.actors, self._letters, NO_ANSWER)
+        self._waits = OldWaits(old, state.actors)
+        self._journals = OldJournals(old, state.actors, self._letters, self._waits, NO_ANSWER)
         self._asks = OldAsks(old, state.actors, self._journals)
         self._miscounted: set[str] = set()  # the actors whose mailboxes may have had other messages
 
@@ -110,9 +112,16 @@ class Actors(Part):
                 self._receipts.add(outgoing.output.ticket)
             yield
         yield from self._load_receipts()
+        yield from self._load_calls()
+
+    def _load_calls(self) -> Iterator[None]:
+        """Load what begun messages keep. It needs the mailboxes and the tickets."""
         yield from self._letters.load()
         yield from self._journals.load()
         for name in self._journals.damaged.intersection(self._keys):  # a key with steps avoids workers of 0.7.0
+            self._keys[name].grants_are_exact = False
+        yield from self._waits.load()
+        for name in self._waits.doubtful.intersection(self._keys):  # The end of a wait gives its key to a worker.
             self._keys[name].grants_are_exact = False
         yield from self._asks.load(set(self._orphans))
         for name in self._asks.doubtful_callees.intersection(self._keys):  # an awaited key passes others
@@ -167,6 +176,7 @@ class Actors(Part):
     def screen(self, command: Command) -> Command:
         self._asks.screen(command)
         self._repairs.screen(command)
+        self._waits.screen(command)
         if isinstance(command, SentOutbox):
             self._fill_tells(command)
             for number in self._outputs:
@@ -249,6 +259,7 @@ class Actors(Part):
                 self._receipts.settle(ticket, KEEP, NO_ANSWER)
         yield from self._asks.finish(NO_ANSWER)
         yield from self._journals.finish()
+        yield from self._waits.finish()
         yield from self._letters.finish(self._filler)
         for number, name in self._outputs.items():
             text = "a record, message, task or reply is lost" if number > self._actors.sent else "a message, task or reply may be lost"

@@ -14,10 +14,23 @@ from typing import Final, TypeVar
 from coterie.node.maintenance.salvage.letters import OldLetters
 from coterie.node.maintenance.salvage.losses import Loss
 from coterie.node.maintenance.salvage.part import Remains
+from coterie.node.maintenance.salvage.waits import NO_OUTCOME, OldWaits, entry_for, intact_waits
 from coterie.proto.formats import FORMAT_14
 from coterie.state.durable import paths
 from coterie.state.durable.asks import KEPT, Answer, Origin, Party
-from coterie.state.durable.commands import TICKS, Ask, EventKind, Identity, MarkKind, Output, PathEvent, PathNote, mark_of, size_of
+from coterie.state.durable.commands import (
+    TICKS,
+    Ask,
+    EventKind,
+    Identity,
+    MarkKind,
+    Output,
+    PathEvent,
+    PathNote,
+    kind_of_wait,
+    mark_of,
+    size_of,
+)
 from coterie.state.durable.journal_entries import ENTRIES, JOURNALS, LETTERS, ORPHANS, Entry, Journal, journal_key
 from coterie.state.durable.table import ActorTable
 from coterie.state.table_kinds import Kind
@@ -39,11 +52,12 @@ class OldJournals:
         damaged: The actors that have lost a journal or an entry.
     """
 
-    def __init__(self, old: Remains, actors: ActorTable, letters: OldLetters, error: Output) -> None:
+    def __init__(self, old: Remains, actors: ActorTable, letters: OldLetters, waits: OldWaits, error: Output) -> None:
         self._old = old
         self._actors = actors
         self._journals = actors.journals
         self._letters = letters
+        self._waits = waits
         self._error = error
         self._rebuilt: dict[_Row, Journal] = {}
         self._losses: dict[_Row, str] = {}  # by entry. They matter only while it exists
@@ -87,7 +101,7 @@ class OldJournals:
     # -- lost rows --------------------------------------------------------------------------------------------------------------
 
     def _rebuild(self, name: str) -> Iterator[None]:
-        """Add the journals and entries that outcomes, open asks and the actor still name."""
+        """Add the journals and entries that outcomes, open waits and the actor name."""
         entries = self._journals[name].entries
         for topic, seq in self._actors[name].begun:
             self._ensure(name, journal_key("", topic, seq), topic, "")
@@ -97,6 +111,12 @@ class OldJournals:
                 self._ensure(name, row, ask.origin.topic, ask.caller.key)
                 if entries.get(row + ask.id) is None:
                     entries.add(row + ask.id, Entry(ask.id, ask.digest, b"", ask.callee, ask.label or ""))
+        for wait in intact_waits(self._old, name):
+            row = journal_key(wait.key, wait.topic, wait.seq)
+            self._ensure(name, row, wait.topic, wait.key)
+            if entries.get(row + wait.id) is None:
+                entries.add(row + wait.id, entry_for(wait))
+            yield
         for key, body in self._old.rows(KEPT.letter + text_key(name)):
             origin, digest, reply = KEPT.decode(body)
             row = key[:_DIGEST] + text_key(origin.topic) + number_key(origin.seq)
@@ -138,6 +158,12 @@ class OldJournals:
                     kept.add(row[:_DIGEST] + entry.id, Answer(Origin(journal.topic, journal.seq, 0), b"", outcome))
                     effect = "so its message is stuck until you skip it" if kind is MarkKind.RAISED else "but that failure stays"
                     self._losses[name, key] = f"the error of {entry.label!r} is lost, {effect}"
+                elif (wait := kind_of_wait(entry)) is not None:
+                    outcome = self._waits.outcome_of(name, row, entry)
+                    kept.add(row[:_DIGEST] + entry.id, Answer(Origin(journal.topic, journal.seq, 0), b"", outcome))
+                    if outcome is NO_OUTCOME:
+                        what = f"the {wait.value} {entry.label!r}" if entry.label else f"a {wait.value}"
+                        self._losses[name, key] = f"the outcome of {what} is lost, so its message is stuck until you skip it"
                 elif entry.callee is None and entry.label:
                     entry.size = entry.arrived = entry.got = 0
                     self._losses[name, key] = f"the result of the step {entry.label!r} is lost, so that step runs again with its message"
@@ -149,7 +175,7 @@ class OldJournals:
             yield
 
     def _mend_path(self, name: str, row: bytes, journal: Journal) -> None:
-        """Give a strict path the beginnings of all asks and steps that its journal has."""
+        """Give a strict path the beginnings of all waits that its journal has."""
         rows = self._journals[name]
         entries = sorted(self._journals.entries(name, row), key=lambda entry: entry.begun)
         if MarkKind.PATH not in map(mark_of, entries):
@@ -157,11 +183,7 @@ class OldJournals:
         events = paths.read_path(entries, 0.0, is_cancelled=False, is_too_late=False).events
         begun = {event.wait for event in events if event.kind in paths.BEGINNINGS}
         # Without its beginning, a wait would count as new, and would run again despite its stored outcome.
-        lost = [
-            PathEvent(EventKind.ASK if each.callee else EventKind.STEP, each.id, 0.0, each.label, each.callee.actor if each.callee else "")
-            for each in entries
-            if not mark_of(each) and each.id not in begun
-        ]
+        lost = [_beginning_of(each) for each in entries if not mark_of(each) and each.id not in begun]
         if not lost:
             return
         journal.count += 1
@@ -244,6 +266,12 @@ class OldJournals:
         if (keys := self._actors.keyed.get(name)) is not None:
             messages = (waiting.message for _, waiting in keys.rows.mail.items(row[:_DIGEST], row[:_DIGEST] + END))
         return not any(each.data is not None and Identity.of(each)[:2] == (journal.topic, journal.seq) for each in messages)
+
+
+def _beginning_of(entry: Entry) -> PathEvent:
+    if entry.callee is not None:
+        return PathEvent(EventKind.ASK, entry.id, label=entry.label, callee=entry.callee.actor)
+    return PathEvent(kind_of_wait(entry) or EventKind.STEP, entry.id, label=entry.label)
 
 
 def _held_by(entry: Entry) -> _Row:

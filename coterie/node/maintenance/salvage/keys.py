@@ -14,9 +14,11 @@ from coterie.node.maintenance.salvage.losses import Loss
 from coterie.node.maintenance.salvage.part import Remains, first_texts
 from coterie.node.maintenance.salvage.rows import OldRows
 from coterie.node.maintenance.salvage.timers import OldTimers, message_of
-from coterie.proto.formats import FORMAT_12
+from coterie.node.maintenance.salvage.waits import intact_waits
+from coterie.proto.formats import FORMAT_12, FORMAT_14
 from coterie.state.durable.asks import Party
 from coterie.state.durable.commands import NO_STATE, STATE_IS_LOST, KeyCommit, KeyCommits, Message, Waiting, size_of
+from coterie.state.durable.journal_entries import JOURNALS
 from coterie.state.durable.key_tables import (
     ASKED,
     AWAITED,
@@ -54,6 +56,7 @@ class OldKeys:
         self._digest = text_key(name)
         self._revision = state.revision
         self._counts_asks = state.format >= FORMAT_12
+        self._has_waits = state.format >= FORMAT_14
         self._receipts = state.actors.receipts
         self._asks = state.actors.asks
         self._keys = state.actors.keyed[name]
@@ -183,11 +186,13 @@ class OldKeys:
                 head.line = int.from_bytes(row[:8])
                 head.place = int.from_bytes(row[8:])
         for due in self._timers.index():
-            if not due.name and due.key in heads:
+            if not (due.name or due.wait) and due.key in heads:
                 heads[due.key].retry_at = due.time
         for head in heads.values():
             if old.get(self._table(STUCK.letter) + row_key(head.key)) is not None:
                 head.error = "unknown"
+            # A pause without an error belongs to a call that has left its process, and an outcome must end it.
+            head.is_away = self._has_waits and bool(head.retry_at) and not head.error
         return list(heads.values())
 
     def _named_keys(self) -> Iterator[str]:
@@ -198,6 +203,11 @@ class OldKeys:
         yield from (timer.key for timer in self._timers.intact())
         yield from (due.key for due in self._timers.index())
         yield from self._keys.grants
+        if self._has_waits:  # A key whose call has left its process is in no line, and has no grant.
+            yield from (wait.key for wait in intact_waits(old, self._name))
+            journals = (JOURNALS.decode(body) for _, body in old.rows(self._table(JOURNALS.letter)))
+            yield from (journal.key for journal in journals if journal.waits and journal.key)
+            yield from (caller.key for caller in self._asks.open if caller.actor == self._name)
         yield from (owner.key for _, owner in self.user_rows.owners())
         for row in old.damaged:  # a damaged head counts if its key and its value agree
             yield from (key for key in first_texts(row, 1) if row[0] == self._table(HEADS.letter) + row_key(key))

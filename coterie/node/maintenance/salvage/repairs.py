@@ -5,14 +5,16 @@ Such a command sends or ends messages, and later commands name those only by the
 
 from __future__ import annotations
 
-from functools import cache
+from collections.abc import Iterator
+from functools import cache, cached_property
 from typing import Any, Final
 
 from coterie.node.maintenance.salvage.letters import OldLetters
 from coterie.node.maintenance.salvage.losses import Unsalvageable
 from coterie.node.maintenance.salvage.part import Remains
+from coterie.node.maintenance.salvage.waits import intact_waits
 from coterie.state.commands import Command
-from coterie.state.durable.commands import NO_STATE, Checkpoint, KeyCommits
+from coterie.state.durable.commands import NO_STATE, Checkpoint, FireTimers, KeyCommits
 from coterie.state.durable.journal_entries import ENTRIES, JOURNALS
 from coterie.state.durable.key_tables import HEADS, MAIL
 from coterie.state.durable.letters import place_of
@@ -28,9 +30,11 @@ from coterie.state.durable.repairs import (
     ImportKeys,
     RequeueLetter,
     RetryActor,
+    SignalMessage,
     SkipMessage,
     StageRows,
 )
+from coterie.state.durable.signals import SIGNALS
 from coterie.state.durable.table import ActorTable
 from coterie.state.durable.timers import FAILED, TIMERS
 from coterie.state.durable.user_rows import OWNERS, RETIRED, ROWS, STAGED
@@ -43,12 +47,33 @@ _OF_REQUEUE: Final = (FAILED, JOURNALS)  # the tables that say whether a letter 
 class LaterRepairs:
     def __init__(self, old: Remains, actors: ActorTable, letters: OldLetters) -> None:
         self._actors = actors
+        self._old = old
         self._letters = letters
         self._missing = cache(old.missing)  # it reads the whole table
 
     def screen(self, command: Command) -> None:
         if self._is_doubtful(command):
             raise Unsalvageable("a letter, a message or a key of an actor is damaged, and a later command of an operator may depend on it")
+        if any(map(self._is_doubtful_receiver, self._receivers(command))):
+            raise Unsalvageable("a message, a wait or a signal of an actor is damaged, and a later signal or cancel may depend on it")
+
+    def _receivers(self, command: Command) -> Iterator[str]:
+        """Yield the actors whose messages a command may signal, or cancel for an actor."""
+        if isinstance(command, SignalMessage):
+            yield command.actor
+        elif isinstance(command, Checkpoint | KeyCommits):
+            for commit in command.commits if isinstance(command, KeyCommits) else [command]:
+                yield from (wait.target.actor for wait in (commit.notes.waits if commit.notes else ()) if wait.target is not None)
+        elif isinstance(command, FireTimers):
+            yield from self._searched
+
+    @cached_property
+    def _searched(self) -> set[str]:
+        """The actors in whose mailboxes a stored signal or cancel continues its search."""
+        return {wait.target.actor for name in self._actors for wait in intact_waits(self._old, name) if wait.target is not None}
+
+    def _is_doubtful_receiver(self, name: str) -> bool:
+        return self._has_lost(name, HEADS, MAIL, NAMED_MAIL, TIMERS, JOURNALS, ENTRIES, SIGNALS) or self._missing(OUTBOX.letter) > 0
 
     def _is_doubtful(self, command: Command) -> bool:
         match command:

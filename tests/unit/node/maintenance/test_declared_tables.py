@@ -23,7 +23,10 @@ from coterie.state.durable.commands import (
     BEGIN_FORMAT,
     Ask,
     DeleteActor,
+    EventKind,
     FireTimers,
+    NodeWait,
+    Notes,
     Output,
     RegisterActor,
     RowChanges,
@@ -127,6 +130,8 @@ class EveryTable(History):
         carts.handle("suspect", runs=(Run("succeeded", "", seq, seq, findings=("it has paid twice",)),))
         carts.send("parked")
         carts.handle("parked", handled=0, ending="park", error="boom")
+        calls.send(sleeper := Party("cart", "sleeper"))
+        calls.commit(sleeper, notes=Notes(waits=[NodeWait(text_key("nap"), *calls.place(sleeper), EventKind.SLEEP, "nap", 1000)]))
         self.checkpoint(b"111", 3)
         calls.commit(TILL, outputs=[Output("publish", "totals", b"1")])
         self.do(repairs.PauseActor("cart", True))
