@@ -128,19 +128,20 @@ class Tracing:
         self.finish(span)
 
     @contextlib.contextmanager
-    def calling(self, span: Span, blame: Callable[[BaseException], BaseException] = lambda error: error) -> Iterator[None]:
+    def calling(self, span: Span, blame: Callable[[BaseException], BaseException | None] = lambda error: error) -> Iterator[None]:
         """Like `current`, for the application's code, whose exception the span records.
 
         Args:
-            blame: Returns the failure for which the block's exception stands.
+            blame: Returns the failure for which the block's exception stands, or None if it is no failure.
         """
         try:
             with trace.use_span(span, record_exception=False, set_status_on_exception=False):
                 yield
         except BaseException as error:
-            with ignoring_errors():  # the `__str__` of the error is application code
-                span.record_exception(blame(error))
-            self.finish(span, blame(error))
+            if (failure := blame(error)) is not None:
+                with ignoring_errors():  # the `__str__` of the error is application code
+                    span.record_exception(failure)
+            self.finish(span, failure)
             raise
         self.finish(span)
 

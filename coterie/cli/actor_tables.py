@@ -266,7 +266,7 @@ def _outcome_lines(document: Document) -> list[RenderableType]:
     for each in document["outcomes"]:
         message = f"{each['topic'] or 'mailbox'} {each['seq']}"
         callee = (each["actor"] or "") + (f", key {each['key']}" if each["key"] else "")
-        condition = each.get("failure") or (f"failed: {each['error']}" if "error" in each else each["condition"])
+        condition = each.get("outcome") or each.get("failure") or (f"failed: {each['error']}" if "error" in each else each["condition"])
         table.add_row(*map(Text, (message, each["keptBy"], each["kind"], each["name"] or "-", callee, condition)))
     return [Text(), table, *([Text("further outcomes are not shown")] if document["moreOutcomes"] else [])]
 

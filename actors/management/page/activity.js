@@ -31,7 +31,7 @@ const waitTimes = ({since, until}, time) => joined([`since ${instant(since)} (${
 function openCall(actor, call, {time, canCancel}) {
   const {key} = call, last = call.attempts.findLast(attempt => attempt.time)
   const state = call.node ? `${call.waits?.length ? "in its process" : "running"} on ${call.node}` : call.away && !call.reason ? "waits outside any process" : call.needsRetry ? "no further attempt until you retry it" : call.retryAt ? `next attempt at ${instant(call.retryAt)}` : "waits for its turn"
-  const steps = (call.steps ?? []).map(step => stepRow({...step, outcome: step.failure ?? (step.error ? "failed" : step.condition !== "stored" ? step.condition : step.actor ? "answered" : "succeeded"),
+  const steps = (call.steps ?? []).map(step => stepRow({...step, outcome: step.outcome ?? step.failure ?? (step.error ? "failed" : step.condition !== "stored" ? step.condition : step.actor ? "answered" : "succeeded"),
     seconds: ["running", "waiting"].includes(step.condition) && step.began ? Math.max(0, time - step.began) : step.seconds}))
   return make("li", {"data-id": JSON.stringify([actor, key, call.message])},
     make("span", null, key && `${actor} `, make("b", null, keyLink(actor, key)), " ", call.message && code(oneLine(callText(call)))),

@@ -1,7 +1,7 @@
 // The views of finished calls: a list with filters, and one call with its timeline.
 
 const OUTCOMES = ["succeeded", "failed", "letter", "skipped", "cancelled", "unfinished", "unknown", "replaced", "imported", "deleted"]
-const toneOf = outcome => ["succeeded", "sent", "answered"].includes(outcome) ? "good" : ["failed", "letter", "lost", "timed out", "gave up"].includes(outcome) ? "bad" : "warn"
+const toneOf = outcome => ["succeeded", "sent", "answered", "signalled"].includes(outcome) ? "good" : ["failed", "letter", "lost", "timed out", "gave up"].includes(outcome) ? "bad" : "warn"
 const callText = call => call.kind === "operator" ? "An operator's change" : `${call.method ?? "on_receive"}(${cutText(call.arguments) ?? "…"})`
 const effectsKnown = record => record.hasValues && record.changedRows != null
 
@@ -34,7 +34,7 @@ function timeline(rows) {
   const bar = row => make("svg", {viewBox: "0 0 100 2", preserveAspectRatio: "none", role: "img", "aria-label": `began after ${duration(row.began - start)}`},
     make("path.track", {d: "M0 1h100"}), make(`path.span.${row.tone ?? toneOf(row.outcome)}`, {d: `M${share(row.began - start)} 1h${share(row.seconds ?? 0)}`}))
   return !rows.length ? null : make("ol.timeline", {"data-id": "timeline"}, rows.map(row => make("li", null, make("span", null, row.name), row.began ? bar(row) : make("i"),
-    make("span.number", null, joined([row.outcome !== "succeeded" && make(`span.${toneOf(row.outcome)}`, null, row.outcome), row.seconds != null && duration(row.seconds)])),
+    make("span.number", null, joined([row.outcome !== "succeeded" && make(`span.${row.textTone ?? toneOf(row.outcome)}`, null, row.outcome), row.seconds != null && duration(row.seconds)])),
     make("small", null, joined([...row.notes ?? [], row.error && make("span.bad", null, row.outcome === "succeeded" ? "earlier: " : null, row.error)], " · ")))))
 }
 
@@ -42,7 +42,17 @@ const attemptRow = attempt => ({...attempt, name: make("span.soft", null, `Attem
   began: attempt.time && attempt.time - attempt.seconds, tone: attempt.outcome === "succeeded" ? "soft" : null,
   notes: [attempt.outcome === "lost" && "Its process has ended, or has lost its turn."]})
 
+const isTimed = step => ["sleep", "wait_for"].includes(step.kind)
+
+// A timeout is a normal end of a sleep or a wait_for, and a signal or a cancel has no record at its receiver.
+function waitRow(step) {
+  const tone = isTimed(step) && ["timed out", "stopped", "waiting"].includes(step.outcome) ? "soft" : null
+  return {...step, tone, textTone: tone, name: [`${step.kind} `, make("b", null, oneLine(step.name ?? "")), step.actor && ` to ${step.actor}`],
+    notes: [step.result && code(`→ ${cutText(step.result)}`), step.began && step.seconds != null && step.outcome !== "waiting" && `until ${instant(step.began + step.seconds)}`]}
+}
+
 function stepRow(step) {
+  if (isTimed(step) || ["signal", "cancel"].includes(step.kind)) return waitRow(step)
   const callee = `${step.actor}${step.erased ? " (erased key)" : step.key ? ` ${oneLine(step.key)}` : ""}: ${step.name ?? "on_receive"}`
   const name = !step.actor ? make("b", null, oneLine(step.name ?? "")) : step.erased ? callee : step.link ? link("call", step.link, callee) : link("key", {actor: step.actor, key: step.key}, callee)
   return {...step, name: [`${step.kind} `, name], notes: [step.result && step.result.text !== "null" && code(`→ ${cutText(step.result)}`),
@@ -58,14 +68,14 @@ function senderOf({kind, name, key, erased, link: query}) {
 function recordItem(actor, record, {withKey, isOpen} = {}) {
   const {key, attempts, steps, outcome} = record, tries = attempts.length + record.unlistedAttempts, changes = changesOf(record)
   const error = record.error ?? [...attempts, ...steps].findLast(each => each.error)?.error
-  const slowest = steps.reduce((a, b) => b.seconds > a.seconds ? b : a, {seconds: .5})
+  const slowest = steps.filter(step => !isTimed(step)).reduce((a, b) => b.seconds > a.seconds ? b : a, {seconds: .5})
   const remarks = [tries > 1 && `${tries} attempts`, slowest.kind && `${slowest.name} took ${duration(slowest.seconds)}`].filter(Boolean)
   const summary = make("summary", null, make("time", null, instant(record.time)),
     make("span.what", null, withKey && key ? [make("b", null, keyLink(actor, key)), " "] : null, code(oneLine(callText(record))),
       record.reply && record.reply.text !== "null" && record.reply.bytes <= 40 ? make("code.soft", null, ` → ${oneLine(record.reply.text)}`) : null,
       make("small", null, joined(changes, " · ")),
       make("small", null, joined([remarks.length && make("span.warn", null, oneLine(remarks.join(", "))), error && make("span.bad", null, record.error ? null : "after ", oneLine(error))], " · ")),
-      record.findings.map(text => make("small.warn", null, `An effect may be repeated or half done: ${text}`))),
+      record.findings.map(text => make("small.warn", null, `Check its effects: ${text}`))),
     make("span.number", null, joined([make(`span.${toneOf(outcome)}`, null, outcome === "letter" ? "dead letter" : outcome), tries && duration(total(attempts, "seconds"))])))
   const body = make("div", null, timeline([...attempts.map(attemptRow), ...steps.map(stepRow).sort((a, b) => a.began - b.began)]),
     definitions([["Not listed", (record.unlistedAttempts || record.unlistedSteps) && `${plural(record.unlistedAttempts, "attempt")}, ${plural(record.unlistedSteps, "step")}`],

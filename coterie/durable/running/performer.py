@@ -359,4 +359,8 @@ class Performer:
             place["coterie.key"] = cut(self._turn.key)
         attributes = attributes_of(self._tenure.engine.link.node, "receive", record.topic, "process", place)
         span = TRACING.start(f"actor {self._name}", SpanKind.CONSUMER, [parent] if parent else [], attributes)
-        return TRACING.calling(span, self._turn.failure_for)
+        return TRACING.calling(span, self._failure_of_span)
+
+    def _failure_of_span(self, error: BaseException) -> BaseException | None:
+        has_left = self._turn.has_left and isinstance(error, Aborted)
+        return None if has_left else self._turn.failure_for(error)

@@ -167,6 +167,8 @@ class KeyTurn(Turn):
 
         The idle instance keeps its turn.
         """
+        if self.call is not CallPhase.IDLE:  # The report of an abandoned call needs its message.
+            self.drop_call()
         self.state = None
         self._messages.clear()
         self._timers.clear()

@@ -50,7 +50,6 @@ from coterie.proto.record_batch import CRON_HEADER, UNPLANNED_HEADER
 from coterie.state.durable import resting_callees
 from coterie.state.durable.commands import (
     ENDED,
-    KEPT_TEXT,
     MAILBOX,
     SKIPPED,
     SUSPICIOUS,
@@ -89,6 +88,7 @@ FRESH_AFTER_STORING: Final = 0.05
 FRESH_AFTER_SENDING: Final = 1.0
 UPGRADE_PAUSE: Final = 1.0  # The seconds between the attempts at a strict message while nodes of 0.10.0 remain.
 _CALL_HAS_ENDED: Final = "the call that made this ask or step has ended, and it may or may not take effect; await it in the call"
+_DROPPED_SIGNAL: Final = "it has dropped a signal whose value doesn't fit its type"
 _IS_FINAL: Final = " (the error of an ask is final, also for a requeue, because the call began another ask or step after it)"
 
 
@@ -947,7 +947,9 @@ class Turn:
     def note_dropped(self, text: str) -> None:
         """Report a signal that the current call has dropped."""
         self.note(f"it has dropped {text}")
-        self._reports.findings += (f"it has dropped {text}"[:KEPT_TEXT],)
+        # The text may quote the value, and a finding outlasts the values of its record.
+        if _DROPPED_SIGNAL not in self._reports.findings:
+            self._reports.findings += (_DROPPED_SIGNAL,)
         self._around.alert(f"has dropped {text}; send a value of the type that its wait_for names", self.key)
 
     def read_callees(self, then: Callable[[resting_callees.Rest], object]) -> None:

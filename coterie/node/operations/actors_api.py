@@ -161,6 +161,7 @@ def outcome_document(outcome: Outcome) -> Document:
         "actor": actor or None,
         "key": key or None,
         "condition": "stored" if outcome.size else under_way if is_running else "unfinished",
+        **({"outcome": outcome.ending} if outcome.ending else {}),
         **({"failure": outcome.failure} if outcome.failure else {}),
         **({"error": outcome.error} if outcome.error else {}),
         "began": outcome.since or None,

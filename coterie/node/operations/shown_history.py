@@ -14,7 +14,7 @@ from coterie.actors.runtime.durations import seconds
 from coterie.node.operations.actors_api import key_of, name_of, text_of
 from coterie.proto.shown_arguments import kept_arguments_text, value_text
 from coterie.proto.untrusted import shown
-from coterie.state.durable.commands import METHOD, Cut
+from coterie.state.durable.commands import METHOD, NODE_WAITS, Cut
 from coterie.state.durable.history_queries import HistoryPage, HistoryQuery
 from coterie.state.durable.history_tables import PastAttempt, PastStep, Record, Sender
 from coterie.state.tables import number_key
@@ -165,9 +165,11 @@ def attempt_document(attempt: PastAttempt) -> Document:
 
 
 def _step(step: PastStep, arrived: float) -> Document:
+    # A signal or a cancel is no message, so it has no record at its receiver.
+    link = None if step.kind in NODE_WAITS else _link(step.actor, step.key, step.time if step.kind == "tell" else arrived, sentBy=step.id)
     return {
         "kind": step.kind,
-        "name": (step.name if step.kind == "step" else step.name.removesuffix(METHOD)) or None,
+        "name": (step.name.removesuffix(METHOD) if step.kind in ("ask", "tell") else step.name) or None,
         "actor": step.actor or None,
         "key": step.key or None,
         "erased": step.key is None,
@@ -178,7 +180,7 @@ def _step(step: PastStep, arrived: float) -> Document:
         "error": step.error or None,
         "starts": step.starts,
         "earlier": step.is_earlier,
-        "link": _link(step.actor, step.key, step.time if step.kind == "tell" else arrived, sentBy=step.id),
+        "link": link,
     }
 
 

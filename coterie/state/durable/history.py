@@ -41,12 +41,14 @@ from coterie.state.durable.commands import (
     Waiting,
     cut,
     key_in,
+    kind_of_wait,
     label_in,
     mark_of,
     seq_of,
 )
 from coterie.state.durable.grants import Clock
 from coterie.state.durable.history_tables import Draft, HistoryRows, PastAttempt, PastStep, Record, Sender, class_of
+from coterie.state.durable.history_waits import PastWaits
 from coterie.state.durable.journal_entries import Entry, journal_key
 from coterie.state.durable.journals import Journals
 from coterie.state.durable.letters import failed_mail
@@ -58,7 +60,7 @@ KEPT_FINDINGS: Final = 5
 TRIM_STEP: Final = 8  # A command may remove this many old records for each record that it adds. `ExpireRows` removes the rest.
 MAX_HEADERS: Final = 64  # A message with more headers than this gets no header that names its sender.
 
-_CONTINUING: Final = ("resumed", "retried", "stopped")  # After these events, the message has not ended.
+_CONTINUING: Final = ("resumed", "retried", "stopped", "waiting")  # After these events, the message has not ended.
 _LOW_COUNTS: Final = f"over {KEPT_STEPS} steps began again, so some counts of starts are too low"
 _NO_DRAFT: Final = Draft()
 _decode_sender: Final = msgspec.json.Decoder(Sender).decode
@@ -155,6 +157,8 @@ class Histories(dict[str, HistoryRows]):
 
     def _resumed(self, party: Party, run: Run, before: Draft | None) -> Draft:
         """Return the draft of a message whose new attempt has found a journal."""
+        if before is not None and before.has_left:  # A call that returns from a wait continues its attempt.
+            return before._replace(is_open=True, has_left=False)
         journal = self._journals.find(party, run.topic, run.seq)
         draft = (before or _NO_DRAFT)._replace(resumed_at=0 if journal is None else journal.count, is_open=True)
         # An attempt was lost if its stored record (the draft) is still open. Without a draft, only a first attempt that finds a journal
@@ -166,6 +170,8 @@ class Histories(dict[str, HistoryRows]):
         entries, failures = self._entries(party, run.topic, run.seq)
         if names := _unfinished(entries, failures):
             return _with_findings(draft, [f"the step {name!a:.200} had no outcome when its attempt was lost" for name in names])
+        if any(map(kind_of_wait, entries)):  # Only a strict call has such waits, and its steps begin only after a commit.
+            return draft
         # Only a step that follows another step's result can begin without a commit.
         latest = max(entries, key=lambda entry: entry.arrived, default=None)
         follows_result = latest is not None and latest.callee is None and latest.size > 0
@@ -173,13 +179,14 @@ class Histories(dict[str, HistoryRows]):
 
     def _after(self, party: Party, run: Run, draft: Draft) -> Draft:
         """Return a draft with the end of an attempt."""
-        if run.seconds is not None:
+        has_left = run.event == "waiting"
+        if run.seconds is not None and not has_left:
             draft = _with_attempt(draft, self._attempt(party, run))
         errors = tuple((dict(draft.errors) | dict(run.errors)).items())[-KEPT_STEPS:]
         draft = _with_findings(draft, run.findings)
         for step in run.unrun:
             draft = _with_restarts(draft, step, -1)
-        return draft._replace(errors=errors, is_open=run.lacks_journal, traceback=run.traceback or draft.traceback)
+        return draft._replace(errors=errors, is_open=run.lacks_journal, traceback=run.traceback or draft.traceback, has_left=has_left)
 
     def _attempt(self, party: Party, run: Run) -> PastAttempt:
         return PastAttempt(run.attempt, run.event, self._clock.time, run.seconds, self[party.actor].actor.node, run.error)
@@ -297,22 +304,31 @@ class Histories(dict[str, HistoryRows]):
             rows.shrink_to(size)
 
     def _entries(self, party: Party, topic: str, seq: int) -> tuple[list[Entry], dict[bytes, Entry]]:
-        """Return a message's asks and steps, and the latest stored failure of each."""
-        entries = sorted(self._journals.entries(party.actor, journal_key(party.key, topic, seq)), key=lambda entry: entry.begun)
-        failures = {each.digest: each for each in entries if each.size and mark_of(each) not in (None, MarkKind.GUARD)}
-        return [each for each in entries if not mark_of(each)], failures
+        """Return a message's waits, and the latest stored failure of each."""
+        return _without_marks(self._journal(party, topic, seq))
+
+    def _journal(self, party: Party, topic: str, seq: int) -> list[Entry]:
+        return sorted(self._journals.entries(party.actor, journal_key(party.key, topic, seq)), key=lambda entry: entry.begun)
 
     def _steps(self, party: Party, run: Run, draft: Draft, outputs: Sequence[Output]) -> tuple[tuple[PastStep, ...], int]:
-        """Return the first and the last steps, asks and tells, and count the others."""
-        entries, failures = self._entries(party, run.topic, run.seq) if self._journals.find(party, run.topic, run.seq) else ([], {})
+        """Return the first and the last waits and tells, and count the others."""
+        journal = self._journal(party, run.topic, run.seq) if self._journals.find(party, run.topic, run.seq) else []
+        entries, failures = _without_marks(journal)
+        waits = PastWaits(journal, None if run.event in _CONTINUING else self._clock.time)
         tells = [place for place in range(len(outputs))[slice(*run.outputs)] if outputs[place].kind == "tell"]
         listed: list[Entry | int] = [*entries, *tells]
         del listed[KEPT_STEPS // 2 : -KEPT_STEPS // 2]
-        steps = tuple(
-            self._tell(party, outputs[each], each) if isinstance(each, int) else self._step(party, each, failures.get(each.id), draft)
-            for each in listed
-        )
-        return steps, len(entries) + len(tells) - len(steps)
+        steps = []
+        for each in listed:
+            if isinstance(each, int):
+                steps.append(self._tell(party, outputs[each], each))
+            elif (kind := kind_of_wait(each)) is not None:
+                answer = self._asks.kept[party.actor].get(text_key(party.key) + each.id)
+                step = waits.describe(kind, each, None if answer is None else answer.reply)
+                steps.append(step._replace(is_earlier=0 < each.arrived <= draft.resumed_at))
+            else:
+                steps.append(self._step(party, each, failures.get(each.id), draft))
+        return tuple(steps), len(entries) + len(tells) - len(steps)
 
     def _tell(self, party: Party, tell: Output, place: int) -> PastStep:
         label = label_in(tell.headers)[:MAX_NAME]
@@ -388,9 +404,14 @@ def _text_of(error: Output) -> str:
     return error.data[:KEPT_TEXT].decode(errors="ignore") or error.target[:KEPT_TEXT]
 
 
+def _without_marks(journal: Sequence[Entry]) -> tuple[list[Entry], dict[bytes, Entry]]:
+    failures = {each.digest: each for each in journal if each.size and mark_of(each) not in (None, MarkKind.GUARD)}
+    return [each for each in journal if not mark_of(each)], failures
+
+
 def _unfinished(entries: Sequence[Entry], failures: Mapping[bytes, Entry]) -> list[str]:
     """Return the names of the steps that have no outcome since they last began."""
-    steps = [each for each in entries if each.callee is None and not each.size]
+    steps = [each for each in entries if each.callee is None and not each.size and not kind_of_wait(each)]
     return [each.label for each in steps if (mark := failures.get(each.id)) is None or mark.since + mark.took < each.since - 0.0005]
 
 

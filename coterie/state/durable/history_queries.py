@@ -10,9 +10,9 @@ from typing import Annotated, Final
 import msgspec
 
 from coterie.proto.shown_arguments import kept_arguments_text
-from coterie.state.durable.commands import HISTORY_BUDGET, METHOD, Cut, unknown_actor, wrong_address
+from coterie.state.durable.commands import HISTORY_BUDGET, METHOD, TIMED_WAITS, Cut, unknown_actor, wrong_address
 from coterie.state.durable.findings import raises_warning
-from coterie.state.durable.history_tables import HistoryRows, Record
+from coterie.state.durable.history_tables import HistoryRows, PastStep, Record
 from coterie.state.durable.table import ActorTable
 from coterie.state.tables import Table, pack, text_key
 
@@ -74,8 +74,14 @@ def _had_error(record: Record) -> bool:
     return (
         bool(record.error)
         or any(each.ending not in ("succeeded", "stopped") for each in record.attempts)
-        or any(each.error or each.outcome not in ("succeeded", "sent", "unknown") for each in record.steps)
+        or any(map(_has_failed, record.steps))
     )
+
+
+def _has_failed(step: PastStep) -> bool:
+    if step.kind in TIMED_WAITS and step.outcome in ("timed out", "stopped"):  # These are normal ends of a sleep or a `wait_for`.
+        return False
+    return bool(step.error) or step.outcome not in ("succeeded", "sent", "unknown", "signalled", "waiting")
 
 
 def arguments_contain(label: str, arguments: Cut, text: str) -> bool:

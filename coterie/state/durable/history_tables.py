@@ -7,7 +7,7 @@ Records sort by the time of their commit. A suspect record has a copy without va
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -46,7 +46,7 @@ class PastAttempt(NamedTuple):
 
 
 class PastStep(NamedTuple):
-    kind: str  # The kind is "step", "ask" or "tell".
+    kind: str  # The kind is "step", "ask" or "tell", or from format 14 on one of the `NODE_WAITS`.
     id: str
     name: str
     actor: str
@@ -118,6 +118,13 @@ class Draft(NamedTuple):
     # private data.
     traceback: str = ""
     lacks_restarts: bool = False  # This is true if `restarts` had no room for a step that began again.
+    has_left: bool = False  # From format 14 on, this is true from when the call leaves its process to wait until it returns.
+
+
+def draft_row(draft: Sequence[object]) -> Sequence[object]:
+    """Return the values to store. Without `has_left`, they are those of format 13."""
+    count = Draft._fields.index("has_left")
+    return draft if any(draft[count:]) else draft[:count]
 
 
 _decode: Final = msgspec.msgpack.Decoder(Record).decode
@@ -129,7 +136,13 @@ SUSPECTS: Final = Kind[Record](b"ys", pack, _decode, scope=Scope.ACTOR, salvage=
 # a key and can be requeued.
 INDEX: Final = Kind[int](b"yi", scope=Scope.ACTOR, salvage=REBUILT)
 # This table holds the draft of each unfinished message under the message's `journal_key`.
-DRAFTS: Final = Kind[Draft](b"yd", pack, msgspec.msgpack.Decoder(Draft).decode, scope=Scope.ACTOR, salvage=Copied("earlier attempts"))
+DRAFTS: Final = Kind[Draft](
+    b"yd",
+    lambda draft: pack(draft_row(draft)),
+    msgspec.msgpack.Decoder(Draft).decode,
+    scope=Scope.ACTOR,
+    salvage=Copied("earlier attempts"),
+)
 
 
 class HistoryRows:
@@ -282,6 +295,8 @@ def _without_key(record: Record, party: Party, quotes: Callable[[str], bool]) ->
     return msgspec.structs.replace(
         record,
         sender=sender,
-        steps=tuple(each._replace(name=ERASED, id="") if each.kind == "step" and quotes(each.name) else each for each in steps),
+        steps=tuple(
+            each._replace(name=ERASED, id="") if each.kind not in ("ask", "tell") and quotes(each.name) else each for each in steps
+        ),
         findings=tuple(ERASED if quotes(each) else each for each in record.findings),
     )

@@ -18,6 +18,7 @@ from coterie.state.durable.asks import Party
 from coterie.state.durable.commands import OVERHEAD, UNTIL_RETRY, Message, kind_of_wait, mark_of, size_of, unknown_actor, wrong_address
 from coterie.state.durable.grants import Grant
 from coterie.state.durable.history_tables import Draft
+from coterie.state.durable.history_waits import PastWaits
 from coterie.state.durable.journal_entries import Journal
 from coterie.state.durable.key_tables import Head, row_key
 from coterie.state.durable.keys import Keys
@@ -83,6 +84,7 @@ class Outcome(NamedTuple):
     has_ended: bool = False  # This is true for a step that has no result although its attempt is over.
     error: str = ""  # The error that the step has raised, if `has_ended` is true.
     node_wait: str = ""  # The `EventKind` of a sleep, a `wait_for`, a signal or a cancel. It is "" for an ask or a step.
+    ending: str = ""  # How such a wait has ended, or "waiting", as in a history.
 
 
 class Activity(NamedTuple):
@@ -283,6 +285,7 @@ def outcomes_of(table: ActorTable, party: Party, row: bytes, journal: Journal) -
     errors = dict(draft.errors)
     last_attempt_ended = max((each.time for each in draft.attempts), default=-1.0)
     has_turn = party.key in table.keyed[party.actor].grants if party.key else table.runs(table[party.actor])
+    waits = PastWaits(entries, None if journal.waits else table.time)
     for entry in entries:
         if mark_of(entry):
             continue
@@ -291,6 +294,8 @@ def outcomes_of(table: ActorTable, party: Party, row: bytes, journal: Journal) -
         node_wait = kind_of_wait(entry)
         is_step = entry.callee is None and node_wait is None
         has_ended = is_step and not entry.size and (not has_turn or entry.since <= max(last_attempt_ended, failed_at))
+        ending = "" if node_wait is None else waits.describe(node_wait, entry, table.asks.outcome(party, entry.id, b"")).outcome
+        has_ended |= ending == "stopped"
         yield Outcome(
             topic=journal.topic,
             seq=journal.seq,
@@ -305,6 +310,7 @@ def outcomes_of(table: ActorTable, party: Party, row: bytes, journal: Journal) -
             has_ended=has_ended,
             error=(error or errors.get(entry.id, "")) if has_ended else "",
             node_wait="" if node_wait is None else node_wait.value,
+            ending=ending,
         )
 
 

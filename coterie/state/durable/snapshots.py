@@ -12,6 +12,7 @@ from coterie.proto.formats import FORMAT_10, FORMAT_11, NEWEST_FORMAT
 from coterie.state.durable import key_tables as key_rows
 from coterie.state.durable.calls import Calls
 from coterie.state.durable.commands import ActorRecord, fields_in
+from coterie.state.durable.history_tables import Draft, draft_row
 from coterie.state.durable.keys import decode_row
 from coterie.state.durable.outputs import Unkept
 from coterie.state.durable.receipts import Counters
@@ -115,6 +116,8 @@ def _plain(value: object) -> object:
     """Return a row in a form that msgpack takes, and that its table encodes alike."""
     if isinstance(value, Due):
         return due_row(value)
+    if isinstance(value, Draft):
+        return draft_row(value)
     if isinstance(value, Timer):
         return timer_row(value)
     if isinstance(value, key_rows.Head):
