@@ -483,7 +483,7 @@ ACTOR_ASKING: Final = Kind(
     "actor_asking",
     WORK,
     WARNING,
-    "An actor has waited long for another one.",
+    "An actor has waited long for another one. The time in which that one sleeps or waits for a signal doesn't count.",
     "Follow `coterie actors` to the end of the chain, and mend the actor there. "
     "Ending the caller's process doesn't help, because the next one waits again. To limit the wait, give the ask a `timeout`.",
 )
@@ -491,7 +491,7 @@ ACTOR_BEHIND: Final = Kind(
     "actor_behind",
     WORK,
     WARNING,
-    "A message has waited long, although its actor works.",
+    "A message has waited long, although its actor works. The time behind a sleep or a `wait_for` doesn't count.",
     "Make it faster, or send less. For keys, start more processes, or raise `concurrency`.",
 )
 ACTOR_OVERLOADED: Final = Kind(

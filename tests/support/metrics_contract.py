@@ -139,6 +139,7 @@ OURS: dict[str, Shape] = {
     "coterie_named_actor_asks_refused_total": ("counter", ("name", "queue")),
     "coterie_named_actor_asks_timed_out_total": ("counter", ("name",)),
     "coterie_named_actor_oldest_wait_seconds": ("gauge", ("name",)),
+    "coterie_named_actor_open_waits": ("gauge", ("name",)),
     "coterie_named_actor_timers": ("gauge", ("name",)),
     "coterie_named_actor_timer_delay_seconds": ("gauge", ("name",)),
     "coterie_named_actor_dead_letters": ("gauge", ("name",)),

@@ -1,4 +1,4 @@
-"""What a call waits for, as `address.waiting_for` and the error of a late ask show it."""
+"""What a call waits for, as `waiting_for` and the error of a late ask show it."""
 
 from __future__ import annotations
 

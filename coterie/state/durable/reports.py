@@ -268,7 +268,7 @@ def _working(keys: Iterable[str], waited_until: Callable[[str], float], most: in
 
 
 def _oldest_key_mail(keys: Keys, waited_until: Callable[[str], float]) -> float | None:
-    """Return since when the oldest message is due. No index has that, so use a sample."""
+    """Return since when the oldest message is due, by a sample. No index has that."""
     rows = keys.rows
     sample = [
         *(each.key for line in rows.lines.values() for each in islice(line, SAMPLE)),

@@ -1,4 +1,4 @@
-"""Finds out whether calls only sleep or wait for signals, also through their asks.
+"""Finds the calls that only sleep or wait for signals, also through their asks.
 
 Time in such waits is no delay, so the status and the limits of senders leave it out. No rule depends on this, since it reads samples.
 """
