@@ -66,6 +66,14 @@ def test_a_dropped_value_moves_no_time_that_another_branch_reads() -> None:
     assert not (found := judged_with_waits(WaitingWorld(program, Fault("bug", 1)).run())).violation, str(found)
 
 
+@pytest.mark.usefixtures("_no_logs")
+def test_an_early_value_behind_an_unfit_one_counts_with_a_timeout_of_zero() -> None:
+    program = Program('await expect("a", 0)', False, True, signals=())
+    found = judged_with_waits(WaitingWorld(program, Fault("signals and crash", 1)).run())
+    assert not found.violation, str(found)
+    assert found.world.attempts[-1].waits[0].result == 7
+
+
 @pytest.mark.ci
 @pytest.mark.usefixtures("_no_logs")
 @pytest.mark.parametrize("bug", PROGRAMS_FOR_BUGS)

@@ -134,11 +134,13 @@ class NodeWaits(dict[str, Table[OpenWait]]):
         opened = OpenWait(party.key, wait.topic, wait.seq, wait.id, wait.kind, wait.name, since, due, wait.target)
         if self[party.actor].get(opened.row) is not None or not self._journals.begin_wait(party, wait.topic, wait.seq, entry):
             return
+        # A value that was there before the first beginning counts whatever the clocks say, also behind a value that doesn't fit.
+        if first is None and due and wait.kind is EventKind.WAIT_FOR:
+            self._table.signals.backdate(party.actor, row, wait.name, due - 1)
         signal = self._table.signals.first(party.actor, row, wait.name) if wait.kind is EventKind.WAIT_FOR else None
         if wait.target is not None:
             self._search(party.actor, opened)
-        # A value that was there before the first beginning counts in any case, whatever the clocks of two nodes say.
-        elif signal is not None and (first is None or not due or signal.time < due):
+        elif signal is not None and (not due or signal.time < due):
             self._end(party.actor, opened, outcome_for(signal))
         elif 0 < due <= now:
             self._end(party.actor, opened, Output("reply", "", b""))

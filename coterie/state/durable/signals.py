@@ -79,6 +79,12 @@ class Signals(dict[str, Table[Signal]]):
         self[party.actor].add(signal.row, signal)
         return SignalOutcome.STORED
 
+    def backdate(self, actor: str, row: bytes, name: str, latest: int) -> None:
+        """Let the stored signals of a name count as having arrived by that time."""
+        for signal in self.of(actor, row, name):
+            if signal.time > latest:
+                self[actor].replace(signal.row, signal._replace(time=latest))
+
     def note_used(self, actor: str, row: bytes, name: str) -> None:
         if (signal := self.first(actor, row, name)) is not None:
             self[actor].replace(signal.row, signal._replace(fate="used"))
