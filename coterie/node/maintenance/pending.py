@@ -1,4 +1,4 @@
-"""Finds the runs, tasks, timers and waits that a cluster carries out after a restore.
+"""Finds the runs, tasks, timers and waits that continue after a restore.
 
 The old cluster may have carried them out after the backup, so an operator must know them.
 """
@@ -103,7 +103,7 @@ def count_actors(state: SharedState, now: int) -> ActorCounts | None:
 
 
 def _waiting_calls(waits: Iterable[OpenWait], now: int) -> Iterator[bool]:
-    """Yield for each call whether one of its waits is due. A key's waits are adjacent."""
+    """Yield for each call whether a wait is due. A key's waits are adjacent."""
     for _, of_call in groupby((each for each in waits if each.kind in TIMED_WAITS), lambda each: each.key):
         yield any(0 < each.due <= now for each in of_call)
 

@@ -1,4 +1,4 @@
-"""Compares open waits and signals with their entries, due times, heads and messages.
+"""Compares open waits and signals with the rows to which they belong.
 
 It keeps the messages of at most one mailbox, and each comparison stays within one transaction.
 """

@@ -8,31 +8,58 @@ from typing import Literal
 
 import pytest
 from click.testing import CliRunner
+from opentelemetry import trace
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import StatusCode
 
 from coterie import DiskFull
+from coterie.actors.tracing import TRACING
 from coterie.cli import maintenance
 from coterie.node.maintenance.salvage.waits import NO_OUTCOME
 from coterie.state.commits import FIRST_WEIGHT
 from coterie.state.durable.journals import Journals
 from coterie.testing import LocalCluster
-from tests.features.actors.test_debugging import spans  # noqa: F401 - It is a fixture.
-from tests.features.actors.test_waiting_calls import World, node, order, world  # noqa: F401 - These include fixtures.
 from tests.support.cores.salvaging import damage
 from tests.support.cores.stored import rows
 from tests.support.waiting import TIMEOUT, eventually
+from tests.support.waiting_calls import World, order
 
 pytestmark = pytest.mark.ci
 FREE = 16 << 20  # These free bytes are less than the reserve of a disk.
 Size = Literal["small", "large"]
 
 
-def history_of(world):  # noqa: F811
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    with LocalCluster(1, directory=tmp_path_factory.mktemp("waits"), request_timeout=TIMEOUT) as cluster:
+        yield cluster["n1"]
+
+
+@pytest.fixture(params=["plain", "async"])
+def world(request, node):
+    return World(node, request.param == "async")
+
+
+@pytest.fixture
+def spans(monkeypatch):
+    exporter = InMemorySpanExporter()
+    provider = TracerProvider()
+    provider.add_span_processor(SimpleSpanProcessor(exporter))
+    with monkeypatch.context() as patch:
+        patch.setattr(trace, "get_tracer_provider", lambda: provider)
+        TRACING.refresh()
+        yield lambda name: eventually(lambda: [each for each in exporter.get_finished_spans() if each.name == name])
+    TRACING.refresh()
+
+
+def history_of(world):
     return world.node.actor_operator(world.name).history()["records"]
 
 
 @pytest.mark.parametrize("options", [{"history": "1h"}, {}], ids=["history", "none"])
-def test_leaving_is_no_attempt_and_no_error(world, spans, options):  # noqa: F811
+def test_leaving_is_no_attempt_and_no_error(world, spans, options):
     errors = []
 
     @world.node.around_actor
@@ -58,7 +85,7 @@ def test_leaving_is_no_attempt_and_no_error(world, spans, options):  # noqa: F81
     assert errors == []
 
 
-def test_the_record_of_a_dropped_signal_has_no_value_without_a_history(world):  # noqa: F811
+def test_the_record_of_a_dropped_signal_has_no_value_without_a_history(world):
     async def story(call):
         return await call.wait_for("size", Size)
 
@@ -118,7 +145,7 @@ def test_a_waiting_call_outlasts_a_backup_a_restore_and_a_recovery(tmp_path):
         assert after.done == ["capture"]
 
 
-def test_a_method_never_sees_an_outcome_that_a_recovery_has_lost(world, monkeypatch):  # noqa: F811
+def test_a_method_never_sees_an_outcome_that_a_recovery_has_lost(world, monkeypatch):
     async def story(call):
         with contextlib.suppress(Exception):
             await call.wait_for("approval", timeout=0)

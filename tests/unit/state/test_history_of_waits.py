@@ -104,6 +104,7 @@ def test_without_a_history_a_wait_leaves_no_record_even_if_its_process_is_lost(p
     assert page(calls, party.actor).records == []
 
 
+@pytest.mark.ci
 def test_a_loop_of_sleeps_keeps_its_draft_small_and_never_scans_its_journal(monkeypatch):
     calls = WaitingCalls(Replica(), history=100 * DAYS)
     calls.send(ADA)

@@ -54,7 +54,7 @@ def entry_for(wait: OpenWait) -> Entry:
 
 
 class OldWaits:
-    """Call `load` after the journals are loaded, and `finish` after they have finished.
+    """Call `load` and `finish` each after that method of the journals.
 
     Attributes:
         doubtful: The actors whose waits may now end at other commands than they did the first time.
