@@ -28,7 +28,7 @@ LIKELY_SEEDS = {
     "leaving_misses_an_outcome": 2,
     "due_time_restarts": 21,
     "wait_ends_early": 3,
-    "late_signal_counts": 5,
+    "late_signal_counts": 33,
     "timely_signal_is_late": 2,
 }
 PAYS = 'outcome = await expect("a", 100)\nawait step(f"pay {outcome}", "breaks")'
