@@ -17,7 +17,7 @@ from coterie.state.durable.commands import Got
 
 
 class Absence(NamedTuple):
-    """A call returns once one of these waits has its outcome, or after so many seconds."""
+    """A call returns with an outcome of these waits, or after so many seconds."""
 
     waiting: Got
     seconds: float
@@ -50,7 +50,7 @@ class LocalNamedTurn(LocalTurn, NamedTurn):
 
 
 def seems_to_await_tasks(coroutine: object) -> bool:
-    """Return whether a coroutine is in `gather` or `wait`, or at the end of a task group."""
+    """Return whether a coroutine is in `gather`, `wait` or a task group's exit."""
     names: tuple[str, ...] = ()
     while isinstance(coroutine, CoroutineType):
         if coroutine.cr_code in (asyncio.TaskGroup.__aexit__.__code__, asyncio.wait.__code__):

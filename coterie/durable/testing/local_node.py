@@ -228,7 +228,7 @@ class LocalNode:
             command = command._replace(after=int(step.next))
 
     def reread_grant(self, party: Party) -> None:
-        """Call this after a cancel, since a grant may still contain the cancelled message."""
+        """Call this after a cancel, since a grant may still contain that message."""
         if (granted := self._grants.get(party)) is not None:
             self._grants[party] = next(self.table.keyed[party.actor].granted_keys(actors.KEYS + party.actor, granted.grant - 1))
 
@@ -275,7 +275,7 @@ class LocalNode:
             self.finish_searches(name)
 
     def waits_of(self, party: Party, ticket: bytes = b"") -> list[CallWait]:
-        """Return the open waits of a message, by default the first. Raises InvalidRequest."""
+        """Return the open waits of a message, or the first. Raises InvalidRequest."""
         page = decode_waits(self.query(OF_MESSAGE, *WaitQuery(*party, ticket)))
         if page.refusal:
             raise InvalidRequest(page.refusal)

@@ -352,7 +352,7 @@ class LocalRunner:
                 self.turn.take_cancels(cancels)
 
     def follow_cancel(self) -> bool:
-        """Take a cancel between two calls. Returns whether its message was holding up all."""
+        """Take a cancel between two calls. Returns whether the first message may end."""
         table = self._node.table
         with self._lock:
             self._node.reread_grant(self.party)
@@ -385,7 +385,7 @@ class LocalRunner:
         raise NotImplementedError
 
     def find_work(self) -> BranchWork:
-        """Return what the call does outside its waits. MAYBE means that it is unlikely."""
+        """Return what the call does outside its waits. MAYBE means probably nothing."""
         waits = self._strict_waits
         assert waits is not None
         if isinstance(waits.branches, CallBranches):
