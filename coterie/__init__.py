@@ -53,7 +53,7 @@ _NAMES = {
     ),
     "coterie.durable.actor": "AsyncClusterActor ClusterActor",
     "coterie.durable.caller.address": "ActorAddress AsyncActorAddress",
-    "coterie.durable.caller.call_waits": "CallWait",
+    "coterie.durable.encoding.call_waits": "CallWait",
     "coterie.durable.caller.followers": "AsyncFollower Follower",
     "coterie.durable.following.positions": "FollowedRow",
     "coterie.durable.caller.rows": "AsyncRowReader RowReader",

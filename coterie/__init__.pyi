@@ -100,11 +100,11 @@ from coterie.durable.call.rows import AsyncOwnRows as AsyncOwnRows
 from coterie.durable.call.rows import OwnRows as OwnRows
 from coterie.durable.caller.address import ActorAddress as ActorAddress
 from coterie.durable.caller.address import AsyncActorAddress as AsyncActorAddress
-from coterie.durable.caller.call_waits import CallWait as CallWait
 from coterie.durable.caller.followers import AsyncFollower as AsyncFollower
 from coterie.durable.caller.followers import Follower as Follower
 from coterie.durable.caller.rows import AsyncRowReader as AsyncRowReader
 from coterie.durable.caller.rows import RowReader as RowReader
+from coterie.durable.encoding.call_waits import CallWait as CallWait
 from coterie.durable.following.positions import FollowedRow as FollowedRow
 from coterie.durable.rows import Rows as Rows
 from coterie.durable.running.hooks import ActorRun as ActorRun

@@ -133,7 +133,7 @@ class SharedState:
         self.stores = StoreTable(self.changes.append, self.tables)
         self.locks = LockTable(self.ownership, self.changes.append)
         self.jobs = JobTable(self.ownership, self.changes.append)
-        self.actors = ActorTable(self.maps, self.locks, self.tables, self.changes.append, self._enqueue_for_actor)
+        self.actors = ActorTable(self.maps, self.locks, self.tables, self.changes.append, self._enqueue_for_actor, self._apply_for_actor)
         self.actor_snapshots = ActorSnapshots(self.actors, self.tables)
         self.locks.left = self.actors.lock_left
         self._commands: dict[type[Any], Callable[[Any, int], Result]] = {
@@ -235,6 +235,10 @@ class SharedState:
         if isinstance(result, Taken):
             return f"id={command.id!r} belongs to a task of {result.node!r}; use another id"
         return result.text if isinstance(result, Refused) else ""
+
+    def _apply_for_actor(self, command: object) -> Result:
+        """Apply an actor's signal or cancel, as a part of the current command."""
+        return self._commands[type(command)](command, self.actors.clock.revision)
 
     def apply(self, index: int, op: str, data: bytes) -> bytes:
         """Apply a command, and return its encoded result, which may be Refused.

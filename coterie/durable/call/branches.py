@@ -1,4 +1,4 @@
-"""Follows the asyncio tasks of a strict call, to find out whether all of them wait.
+"""Follows the asyncio tasks of a strict call, to find out whether they all wait.
 
 It relies on the event loop's task factory, which it installs in front of any other. Only the loop's thread reads the tasks.
 """
@@ -7,15 +7,27 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import sys
 import weakref
 from collections.abc import Callable
 from contextvars import Context
-from typing import Any
+from typing import Any, Protocol
 
-from coterie.durable.call.call import ActorCall
-from coterie.durable.turns.asks import BranchWork, Inspected
+from coterie.durable.turns.asks import BranchWork, Inspected, WaitEvent
 from coterie.sdk.calls.actor_call import CURRENT_CALL
 from coterie.sdk.calls.coroutines import TaskFactory
+
+
+class Call(Protocol):
+    """The part of an `ActorCall` that its branches use."""
+
+    main_task: asyncio.Task[object] | None
+    limit: asyncio.Timeout | None
+    report: Callable[[WaitEvent], object] | None
+    is_aborted: bool
+
+    @property
+    def is_open(self) -> bool: ...
 
 
 class CallBranches:
@@ -25,7 +37,7 @@ class CallBranches:
         waiting: The tasks that are in a step, an ask or a node wait.
     """
 
-    def __init__(self, call: ActorCall) -> None:
+    def __init__(self, call: Call) -> None:
         self._call = weakref.ref(call)  # The call refers to this object, and both are freed without the garbage collector.
         self._loop = asyncio.get_running_loop()
         self._main = call.main_task
@@ -33,8 +45,7 @@ class CallBranches:
         self._parents: weakref.WeakKeyDictionary[asyncio.Task[Any], asyncio.Task[Any] | None] = weakref.WeakKeyDictionary()
         self.waiting: set[asyncio.Task[Any]] = set()
         self._remaining: float | None = None  # The seconds that are left of the class's timeout, while that is suspended.
-        if not isinstance(factory := self._loop.get_task_factory(), _Factory):
-            self._loop.set_task_factory(_Factory(factory))
+        _Factory.install(self._loop)
 
     def add(self, task: asyncio.Task[Any]) -> None:
         self._parents[task] = asyncio.current_task(self._loop)
@@ -61,11 +72,11 @@ class CallBranches:
 
     # -- the event loop's thread ------------------------------------------------------------------------------------------------
 
-    def _report(self, call: ActorCall, period: int) -> None:
+    def _report(self, call: Call, period: int) -> None:
         if call.report is not None:
             call.report(Inspected(period, self.find_work()))
 
-    def _suspend(self, call: ActorCall, is_suspended: bool) -> None:
+    def _suspend(self, call: Call, is_suspended: bool) -> None:
         if (limit := call.limit) is None or limit.expired():
             return
         if is_suspended and (end := limit.when()) is not None:
@@ -75,15 +86,24 @@ class CallBranches:
             limit.reschedule(self._loop.time() + self._remaining)
             self._remaining = None
 
-    def _cancel(self, call: ActorCall) -> None:
+    def _cancel(self, call: Call) -> None:
         call.is_aborted = True
-        for task in [self._main, *self._parents]:
+        for task in [self._main, *self._find_tasks()]:
             if task is not None:
                 task.cancel()
 
+    def _find_tasks(self) -> dict[asyncio.Task[Any], asyncio.Task[Any] | None]:
+        """Return the further tasks of the call, each with its parent."""
+        # Our factory never replaces asyncio's eager one. That exists from Python 3.12 on, where each task shows its context.
+        if sys.version_info >= (3, 12) and not isinstance(self._loop.get_task_factory(), _Factory):
+            for task in asyncio.all_tasks(self._loop) - {self._main}:
+                if task.get_context().get(CURRENT_CALL) is self._call():
+                    self._parents.setdefault(task, self._main)
+        return dict(self._parents)
+
     def find_work(self) -> BranchWork:
         """Return whether some task may continue without the outcome of a wait."""
-        parents = dict(self._parents)
+        parents = self._find_tasks()
         others = [task for task in (self._main, *parents) if task is not None and not task.done() and task not in self.waiting]
         work = dict.fromkeys(others, BranchWork.SOME)
         # After the error of one task, `gather` returns although it still follows the others. So an ended task makes its parent doubtful.
@@ -106,8 +126,8 @@ class _Factory(TaskFactory):
         task = super().__call__(loop, coroutine, **options)
         context = options.get("context")
         call = CURRENT_CALL.get() if context is None else context.get(CURRENT_CALL)
-        if isinstance(call, ActorCall) and call.branches is not None and isinstance(task, asyncio.Task):
-            call.branches.add(task)
+        if (branches := getattr(call, "branches", None)) is not None and isinstance(task, asyncio.Task):
+            branches.add(task)
         return task
 
 

@@ -487,7 +487,7 @@ class InnerAddress(_InnerAddress[M_contra, R_co]):
         return _decoded(asked.reply.get(), decode, asked, controls)
 
     def signal(self, name: str, value: object, *, message_id: str | UUID | None = None) -> SignalOutcome:
-        """Like `ActorAddress.signal`, as a wait of the current call. It needs `strict=True`.
+        """Like `ActorAddress.signal`, as a wait of a strict call.
 
         It takes effect at once, and only once. Each later attempt gets the same answer. A refusal is retried like a failed step.
         """

@@ -97,6 +97,8 @@ class NodeWaitRun:
         return result
 
     async def arun(self) -> Any:
+        import asyncio
+
         result = _AGAIN
         while result is _AGAIN:
             wait = self._new_wait()
@@ -105,6 +107,8 @@ class NodeWaitRun:
             awaiting = Awaiting(self._keeper, self._call, wait)
             try:
                 await arrival()
+                if wait.is_timed and not self._call.is_open:  # The loser of a race has outlived its call, and has had no effect.
+                    raise asyncio.CancelledError
                 if wait.reply.error is not None:
                     self._call.give_lead()
                 result = self._result_of(wait, awaiting.controls)

@@ -23,12 +23,12 @@ from coterie.actors.tracing import TRACING
 from coterie.durable.actor import AsyncClusterActor
 from coterie.durable.call.rows import K, V
 from coterie.durable.caller import held
-from coterie.durable.caller.call_waits import CallWait, call_wait_of
 from coterie.durable.caller.followers import AsyncFollower, Follower
 from coterie.durable.caller.mailer import Call
 from coterie.durable.caller.rows import AsyncRowReader, RowReader
 from coterie.durable.caller.sending import is_declared, submit
 from coterie.durable.definition import read_state
+from coterie.durable.encoding.call_waits import CallWait, call_wait_of
 from coterie.durable.encoding.methods import read_call
 from coterie.durable.encoding.mistakes import no_attribute
 from coterie.durable.encoding.names import check_actor_name, check_key

@@ -30,8 +30,8 @@ from coterie.actors.errors import (
 )
 from coterie.actors.messages import Consistency
 from coterie.actors.runtime import LightFuture
-from coterie.durable.caller.call_waits import describe_wait
 from coterie.durable.caller.overload import SHARE, Overload
+from coterie.durable.encoding.call_waits import describe_wait
 from coterie.durable.encoding.failures import error_of
 from coterie.proto.packing import pack
 from coterie.proto.record_batch import ORIGIN_HEADER

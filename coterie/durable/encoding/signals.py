@@ -17,7 +17,10 @@ def check_signal_name(name: str) -> str:
 
 
 def encode_signal(name: str, value: object) -> tuple[bytes, str]:
-    """Return the data and the class of a value. Raises InvalidRequest or PayloadTooLarge."""
+    """Return the data and the class of a value.
+
+    Raises InvalidRequest or PayloadTooLarge.
+    """
     check_signal_name(name)
     data, headers = encode_message(value)
     if data.strip() in (b"", b"null"):

@@ -15,9 +15,9 @@ from coterie.actors.errors import InvalidRequest
 from coterie.actors.runtime.durations import Duration, seconds
 from coterie.durable.actor import S, StatefulActor
 from coterie.durable.call.rows import K, V
-from coterie.durable.caller.call_waits import CallWait
 from coterie.durable.caller.rows import RowReader
 from coterie.durable.definition import ActorClass, CallOptions
+from coterie.durable.encoding.call_waits import CallWait
 from coterie.durable.encoding.methods import encode_content, read_call
 from coterie.durable.encoding.names import check_key
 from coterie.durable.encoding.outputs import mail_of

@@ -21,10 +21,10 @@ from coterie.actors.runtime.futures import refused, succeeded, then
 from coterie.durable.actor import StatefulActor
 from coterie.durable.call.rows import K, V
 from coterie.durable.caller.address import ActorAddress
-from coterie.durable.caller.call_waits import CallWait
 from coterie.durable.caller.followers import Follower
 from coterie.durable.caller.rows import RowReader
 from coterie.durable.definition import ActorClass, Offer, read_state
+from coterie.durable.encoding.call_waits import CallWait
 from coterie.durable.encoding.failures import error_of
 from coterie.durable.encoding.names import check_actor_name
 from coterie.durable.encoding.outputs import mail_of, outputs_of

@@ -16,8 +16,8 @@ from typing import Any, Final, TypeVar
 from coterie.actors.commands.progress import CommandProgress
 from coterie.actors.errors import DeadlineExceeded, InvalidRequest
 from coterie.actors.runtime import LightFuture
-from coterie.durable.caller.call_waits import CallWait, call_wait_of
 from coterie.durable.caller.mailer import over_budget
+from coterie.durable.encoding.call_waits import CallWait, call_wait_of
 from coterie.durable.running.tenure import LOG
 from coterie.durable.testing.local_clock import LocalClock, Origin
 from coterie.durable.testing.repeats import Points

@@ -319,7 +319,7 @@ class Guard(StepStart):
 
 
 class NodeWaitStart(StepStart):
-    """A sleep, a `wait_for`, or an actor's signal or cancel. The node gives its outcome.
+    """A sleep, a `wait_for`, or an actor's signal or cancel, which the node ends.
 
     Attributes:
         problem: Why the call has dropped the value of the wait that this one continues, unless that has been reported.

@@ -13,14 +13,16 @@ from enum import Enum, auto
 from functools import partial
 from typing import Final, NamedTuple
 
-from coterie.actors.errors import Deadlock, InvalidRequest, VersionMismatch, describe, meaning
+from coterie.actors.errors import DeadlineExceeded, Deadlock, InvalidRequest, VersionMismatch, describe, meaning
 from coterie.actors.runtime import LightFuture
+from coterie.durable.encoding.call_waits import describe_wait
 from coterie.durable.encoding.failures import is_answer, is_deliberate, is_overtime, is_refusal, reply_for
 from coterie.durable.turns.asks import (
     RETRY_PAUSE,
     RUN,
     Abandoned,
     Answers,
+    Asked,
     AttemptEnded,
     Beginning,
     Guard,
@@ -47,7 +49,7 @@ from coterie.durable.turns.verdicts import FailedAttempt, Verdict, verdict_for
 from coterie.durable.turns.waits import Waits
 from coterie.proto.packing import pack
 from coterie.proto.record_batch import CRON_HEADER, UNPLANNED_HEADER
-from coterie.state.durable import resting_callees
+from coterie.state.durable import resting_callees, wait_queries
 from coterie.state.durable.commands import (
     ENDED,
     MAILBOX,
@@ -70,6 +72,7 @@ from coterie.state.durable.commands import (
     decode_journal_page,
     has_identity,
     is_new_tick,
+    key_in,
     label_in,
     size_of,
 )
@@ -86,6 +89,7 @@ LEAVING_WAIT: Final = 2.0
 FRESH_AFTER_STORING: Final = 0.05
 # That commit was sent at most this many seconds ago. This limit is needed because a confirmation can wait while the process is paused.
 FRESH_AFTER_SENDING: Final = 1.0
+EXPLAINING_TIME: Final = 1.0  # The timeout of an ask waits at most so many seconds for the read of what its callee does.
 UPGRADE_PAUSE: Final = 1.0  # The seconds between the attempts at a strict message while nodes of 0.10.0 remain.
 _CALL_HAS_ENDED: Final = "the call that made this ask or step has ended, and it may or may not take effect; await it in the call"
 _DROPPED_SIGNAL: Final = "it has dropped a signal whose value doesn't fit its type"
@@ -951,6 +955,17 @@ class Turn:
         if _DROPPED_SIGNAL not in self._reports.findings:
             self._reports.findings += (_DROPPED_SIGNAL,)
         self._around.alert(f"has dropped {text}; send a value of the type that its wait_for names", self.key)
+
+    def explain_timeout(self, asked: Asked, then: Callable[[BaseException | None], object]) -> None:
+        """Read the error for an ask whose callee waits. `then` gets None if it doesn't."""
+
+        def take(read: LightFuture) -> None:
+            waits = wait_queries.decode_waits(read.get()).waits if read.error is None else []
+            text = f"the actor {asked.ask.actor!r} has not answered in time, and may still handle the message"
+            then(DeadlineExceeded(f"{text}: a call of {waits[0].actor!r} {describe_wait(waits[0])}") if waits else None)
+
+        query = wait_queries.WaitQuery(asked.ask.actor, key_in(asked.ask.mail.headers))
+        self._ports.when_done(self._ports.ask(StateRead(wait_queries.CAUSE, pack(query), EXPLAINING_TIME, "local")), take)
 
     def read_callees(self, then: Callable[[resting_callees.Rest], object]) -> None:
         def take(read: LightFuture) -> None:

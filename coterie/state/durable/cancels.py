@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from coterie.proto.formats import FORMAT_13
 from coterie.proto.record_batch import KEY_HEADER
@@ -17,10 +17,8 @@ from coterie.state.durable.commands import ENDED, ActorRecord, Identity, Message
 from coterie.state.durable.keys import GRANT_MESSAGES
 from coterie.state.durable.mailbox import PAGE_BYTES, PAGE_MESSAGES
 from coterie.state.durable.repairs import CancelMessage, CancelOutcome, Cancels, SignalMessage, id_of_message
+from coterie.state.durable.table import ActorTable
 from coterie.state.durable.tombstones import removed_at, tombstone_for
-
-if TYPE_CHECKING:
-    from coterie.state.durable.table import ActorTable
 
 _TEXT: Final = "the message was cancelled before it had begun a step or an ask"
 # The bytes of this reply are part of the protocol. The caller's `error_of` builds the exception from the reply's header.

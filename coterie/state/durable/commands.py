@@ -332,7 +332,7 @@ class Target(NamedTuple):
 
 
 class NodeWait(NamedTuple):
-    """The beginning of one of the `NODE_WAITS`. See `node_waits`, and `Ask` for its id."""
+    """The beginning of one of the `NODE_WAITS`. See `Ask` for its first fields."""
 
     id: Id
     topic: Text

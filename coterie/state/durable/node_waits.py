@@ -1,4 +1,4 @@
-"""The rules for sleeps, waits for signals, and an actor's own signals and cancels.
+"""The rules for sleeps, waits for signals, and an actor's signals and cancels.
 
 Pure code. These are *node waits*, since the node gives them their outcomes, with or without a worker. Each has an entry in its message's
 journal. Until it has an outcome it is *open*: it has a row here, and is filed among the timers if it has a due time.
@@ -6,16 +6,15 @@ journal. Until it has an outcome it is *open*: it has a row here, and is filed a
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final, NamedTuple, Protocol
 
 import msgspec
 
 from coterie.proto.formats import FORMAT_14
-from coterie.proto.record_batch import CLASS_HEADER, KEY_HEADER
+from coterie.proto.record_batch import CLASS_HEADER
 from coterie.state.commands import Refused, Result, Stepped
-from coterie.state.durable import cancels
-from coterie.state.durable.asks import Party
+from coterie.state.durable.asks import Asks, Party
 from coterie.state.durable.commands import (
     DROPPED,
     ENDED_AT,
@@ -28,19 +27,17 @@ from coterie.state.durable.commands import (
     Output,
     PathNote,
     Target,
-    Waiting,
     kind_of_wait,
 )
+from coterie.state.durable.grants import Clock
 from coterie.state.durable.journal_entries import Entry, journal_key
-from coterie.state.durable.repairs import CancelMessage, SignalMessage, SignalOutcome
-from coterie.state.durable.signals import Signal
-from coterie.state.durable.timers import Due
-from coterie.state.durable.tombstones import removed_at
+from coterie.state.durable.journals import Journals
+from coterie.state.durable.repairs import CancelMessage, SignalMessage
+from coterie.state.durable.schedule import Schedule
+from coterie.state.durable.signals import Signal, Signals
+from coterie.state.durable.timers import Due, Timers
 from coterie.state.table_kinds import REBUILT, Kind, Scope
 from coterie.state.tables import END, Table, Tables, number_key, pack, text_key
-
-if TYPE_CHECKING:
-    from coterie.state.durable.table import ActorTable
 
 # An actor's signal or cancel searches this many messages of a mailbox in one command. The leader's next commands continue the search.
 SEARCH_STEP: Final = 128
@@ -83,11 +80,27 @@ def due_of(entry: Entry) -> int:
     return int.from_bytes(entry.digest)
 
 
+# This function applies an actor's signal or cancel like the command of an outside sender.
+Reach = Callable[[CancelMessage | SignalMessage], Result]
+
+
+class Actors(Protocol):
+    """The part of the `ActorTable` that node waits read and change."""
+
+    clock: Clock
+    asks: Asks
+    journals: Journals
+    signals: Signals
+    timers: dict[str, Timers]
+    schedule: Schedule
+
+
 class NodeWaits(dict[str, Table[OpenWait]]):
     """The open waits of all actors."""
 
-    def __init__(self, tables: Tables, table: ActorTable) -> None:
+    def __init__(self, tables: Tables, table: Actors, reach: Reach) -> None:
         super().__init__()
+        self._reach = reach
         self._tables = tables
         self._table = table
         self._clock = table.clock
@@ -208,12 +221,10 @@ class NodeWaits(dict[str, Table[OpenWait]]):
         """Take one step of an actor's signal or cancel, whose wait is not open."""
         to = wait.target
         assert to is not None
-        revision = self._clock.revision
         if wait.kind is EventKind.CANCEL:
-            result = cancels.cancel_message(self._table, CancelMessage(to.actor, to.key, to.ticket, "", wait.after, SEARCH_STEP), revision)
+            result = self._reach(CancelMessage(to.actor, to.key, to.ticket, "", wait.after, SEARCH_STEP))
         else:
-            command = SignalMessage(to.actor, to.key, wait.name, to.data, to.cls, to.ticket, "", wait.after, SEARCH_STEP)
-            result = signal_message(self._table, command, revision)
+            result = self._reach(SignalMessage(to.actor, to.key, wait.name, to.data, to.cls, to.ticket, "", wait.after, SEARCH_STEP))
         if isinstance(result, Refused):
             self._end(actor, wait, Output("error", REFUSED, result.text.encode()))
             return
@@ -226,38 +237,3 @@ class NodeWaits(dict[str, Table[OpenWait]]):
 
 def outcome_for(signal: Signal) -> Output:
     return Output("reply", SIGNALLED, signal.data, {_NUMBER: str(signal.number)} | ({CLASS_HEADER: signal.cls} if signal.cls else {}))
-
-
-def signal_message(table: ActorTable, command: SignalMessage, index: int) -> Result:
-    if bool(command.ticket) == bool(command.message):
-        return Refused("a signal needs either a message_id, or the id of a waiting message; give exactly one")
-    if not command.name or command.data.strip() in (b"", b"null"):
-        return Refused("a signal needs a name and a value, since wait_for returns None after its timeout; send a value such as True")
-    if refusal := table.refusal_for(command.actor, {KEY_HEADER: command.key}):
-        return Refused(refusal)
-    if table[command.actor].stored_at and not table[command.actor].finish:
-        return Refused(f"the actor {command.actor!r} can't wait for signals; register its class with strict=True")
-    party = Party(command.actor, command.key)
-    if command.ticket and not table.receipts.waits(command.ticket):
-        return _answer(SignalOutcome.TOO_LATE if table.receipts.knows(command.ticket) else SignalOutcome.UNKNOWN)
-    found = cancels.find_message(table, party, command)
-    if isinstance(found, int):
-        return Stepped({}, found)
-    if found is None:  # If a ticket still waits, its message has ended, and its reply is in the outbox.
-        return _answer(SignalOutcome.TOO_LATE if command.ticket else SignalOutcome.UNKNOWN)
-    return _store_signal(table, party, found[1], command)
-
-
-def _store_signal(table: ActorTable, party: Party, waiting: Waiting, command: SignalMessage) -> Result:
-    if removed_at(waiting.message):
-        return _answer(SignalOutcome.TOO_LATE)
-    identity = Identity.of(waiting.message)
-    outcome = table.signals.add(party, identity.topic, identity.seq, command, table.clock.milliseconds)
-    if not isinstance(outcome, SignalOutcome):
-        return Refused(outcome)
-    table.waits.take_signal(party, identity, command.name)
-    return _answer(outcome)
-
-
-def _answer(outcome: SignalOutcome) -> Stepped:
-    return Stepped({}, text=outcome.value)

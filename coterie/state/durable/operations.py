@@ -14,7 +14,7 @@ from coterie.proto.erasure import erasure_headers
 from coterie.proto.formats import FORMAT_10, FORMAT_12, FORMAT_13
 from coterie.proto.record_batch import UNPLANNED_HEADER
 from coterie.state.commands import NOTHING, Conflict, Declined, Done, Progress, Refused, Result, Stepped
-from coterie.state.durable import cancels, departures, node_waits, repairs, requeues, row_imports
+from coterie.state.durable import cancels, departures, repairs, requeues, row_imports, signalling
 from coterie.state.durable.asks import Party
 from coterie.state.durable.commands import (
     ENDED,
@@ -384,7 +384,7 @@ OPERATIONS: Final[dict[type, Callable[[ActorTable, Any, int], Result]]] = {
     repairs.RetryActor: retry_actor,
     repairs.SkipMessage: skip_message,
     repairs.CancelMessage: cancels.cancel_message,
-    repairs.SignalMessage: node_waits.signal_message,
+    repairs.SignalMessage: signalling.signal_message,
     repairs.AcceptPath: departures.accept_path,
     repairs.ChangeLetters: requeues.change_letters,
     repairs.RequeueLetter: requeues.requeue_letter,

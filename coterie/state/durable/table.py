@@ -58,7 +58,7 @@ from coterie.state.durable.journals import Journals
 from coterie.state.durable.keys import DELETE_STEP, Keys
 from coterie.state.durable.letters import OpenLetters
 from coterie.state.durable.mailbox import PAGE_MESSAGES, Mailbox
-from coterie.state.durable.node_waits import NodeWaits
+from coterie.state.durable.node_waits import NodeWaits, Reach
 from coterie.state.durable.outputs import OUTBOX, Outgoing, OutputChange, Outputs, Unkept, are_valid
 from coterie.state.durable.receipts import Receipts, Settled
 from coterie.state.durable.repairs import RingTimers
@@ -102,7 +102,13 @@ class ActorTable(dict[str, ActorRecord]):
     """
 
     def __init__(
-        self, maps: MapTable, locks: LockTable, tables: Tables, changed: Callable[[ActorChange], object], enqueue: Callable[[bytes], str]
+        self,
+        maps: MapTable,
+        locks: LockTable,
+        tables: Tables,
+        changed: Callable[[ActorChange], object],
+        enqueue: Callable[[bytes], str],
+        reach: Reach,
     ) -> None:
         super().__init__()
         self._maps = maps
@@ -115,12 +121,12 @@ class ActorTable(dict[str, ActorRecord]):
         self.asks = Asks(tables, self, changed)
         self.outbox = tables.open(OUTBOX)
         self.sent = 0  # The number of the last outbox row that was sent. The outbox holds all later rows, without gaps.
-        self.clock: Clock = Clock()  # The code that applies a command sets this clock first.
+        self.clock = Clock()  # The code that applies a command sets this clock first.
         self.receipts = Receipts(tables, self.clock)
-        self.journals: Journals = Journals(tables, self, self.asks, self.clock, self._error_of)
+        self.journals = Journals(tables, self, self.asks, self.clock, self._error_of)
         self.journals.on_outcome = self._wake
         self.signals = Signals(tables)
-        self.waits = NodeWaits(tables, self)
+        self.waits = NodeWaits(tables, self, reach)
         self.histories = Histories(tables, self.journals, self.asks, self.clock)
         self.open_letters = OpenLetters(tables, self, self.clock)
         self.keyed: dict[str, Keys] = {}  # This has the classes with keys, by name. Such a class leaves its own mailbox and state empty.

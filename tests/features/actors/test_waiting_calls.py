@@ -134,15 +134,15 @@ def test_a_caller_leaves_with_its_callee_and_its_timeout_still_expires(world):
             return await call.wait_for("go")
         try:
             return await call.ask("callee", **({"timeout": 4} if call.key == "hasty" else {}))
-        except DeadlineExceeded:
+        except DeadlineExceeded as error:
             await call.step("give up")
-            return "late"
+            return error
 
     world.start(story)
     patient, hasty = world.submit("patient"), world.submit("hasty")
     world.wait_until_left("patient")
     world.wait_until_left("hasty")
-    assert hasty.get() == "late"
+    assert hasty.get().endswith(f"may still handle the message: a call of {world.name!r} waits for the signal 'go'")
     world.address("callee").signal("go", True)
     assert patient.get() == "True"
     assert world.runs["patient"] == 2

@@ -83,6 +83,10 @@ class Idling:
             self._suspend_timeout(False)
 
     @property
+    def do_callees_wait(self) -> bool:
+        return self._since < math.inf and self._rest is Rest.WAITING
+
+    @property
     def _is_busy(self) -> bool:
         """Whether a callee works, or something fails."""
         return self._rest is not Rest.WAITING or bool(self._waits.paused)

@@ -93,6 +93,7 @@ class StrictWaiter(IdleTurn, Protocol):
     def note_begun(self) -> None: ...
     def read_outcome(self, wait: Beginning) -> None: ...
     def note_dropped(self, text: str) -> None: ...
+    def explain_timeout(self, asked: Asked, then: Callable[[BaseException | None], object]) -> None: ...
     def note_waiting(self, waiting: Got) -> None: ...
     def leave(self, waiting: Got, seconds: float) -> None: ...
 
@@ -792,11 +793,25 @@ class StrictWaits:
         elif kind is not None:
             self._end_for_good(wait, kind)
         elif wait.owes_timeout is not None and now >= wait.timeout_at:
-            wait.failure = MarkKind.TIMED_OUT, Output("error", "", str(wait.owes_timeout).encode())
-            self._set_ready(wait, wait.owes_timeout)
-            self._withdraw(wait)
+            # The error says what the callee waits for. Other timeouts must not be delayed by that read, since the node may be their cause.
+            if isinstance(wait.start, Asked) and wait.phase is StrictPhase.ASKING and (wait.has_left or self._idling.do_callees_wait):
+                self._move(wait, StrictPhase.READING)
+                self._turn.explain_timeout(wait.start, partial(self._take_explanation, wait, wait.owes_timeout))
+            else:
+                self._time_out(wait, wait.owes_timeout)
         elif wait.phase is StrictPhase.PAUSED and now >= wait.retry_at:
             self._move(wait, StrictPhase.HELD)
+
+    def _take_explanation(self, wait: Tracked, error: BaseException, explained: BaseException | None) -> None:
+        if wait.phase is StrictPhase.READING:
+            self._time_out(wait, explained or error)
+            self._advance()
+            self._turn.follow_waits()
+
+    def _time_out(self, wait: Tracked, error: BaseException) -> None:
+        wait.failure = MarkKind.TIMED_OUT, Output("error", "", str(error).encode())
+        self._set_ready(wait, error)
+        self._withdraw(wait)
 
     def _end_for_good(self, wait: Tracked, kind: MarkKind) -> None:
         """Store a failure, and read it, since the cluster may complete or replace it."""

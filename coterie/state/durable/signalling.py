@@ -1,0 +1,47 @@
+"""The rule for `SignalMessage`. Pure code. `signals` keeps the values."""
+
+from __future__ import annotations
+
+from coterie.proto.record_batch import KEY_HEADER
+from coterie.state.commands import Refused, Result, Stepped
+from coterie.state.durable import cancels
+from coterie.state.durable.asks import Party
+from coterie.state.durable.commands import Identity, Waiting
+from coterie.state.durable.repairs import SignalMessage, SignalOutcome
+from coterie.state.durable.table import ActorTable
+from coterie.state.durable.tombstones import removed_at
+
+
+def signal_message(table: ActorTable, command: SignalMessage, index: int) -> Result:
+    if bool(command.ticket) == bool(command.message):
+        return Refused("a signal needs either a message_id, or the id of a waiting message; give exactly one")
+    if not command.name or command.data.strip() in (b"", b"null"):
+        return Refused("a signal needs a name and a value, since wait_for returns None after its timeout; send a value such as True")
+    if refusal := table.refusal_for(command.actor, {KEY_HEADER: command.key}):
+        return Refused(refusal)
+    if table[command.actor].stored_at and not table[command.actor].finish:
+        return Refused(f"the actor {command.actor!r} can't wait for signals; register its class with strict=True")
+    party = Party(command.actor, command.key)
+    if command.ticket and not table.receipts.waits(command.ticket):
+        return _answer(SignalOutcome.TOO_LATE if table.receipts.knows(command.ticket) else SignalOutcome.UNKNOWN)
+    found = cancels.find_message(table, party, command)
+    if isinstance(found, int):
+        return Stepped({}, found)
+    if found is None:  # If a ticket still waits, its message has ended, and its reply is in the outbox.
+        return _answer(SignalOutcome.TOO_LATE if command.ticket else SignalOutcome.UNKNOWN)
+    return _store_signal(table, party, found[1], command)
+
+
+def _store_signal(table: ActorTable, party: Party, waiting: Waiting, command: SignalMessage) -> Result:
+    if removed_at(waiting.message):
+        return _answer(SignalOutcome.TOO_LATE)
+    identity = Identity.of(waiting.message)
+    outcome = table.signals.add(party, identity.topic, identity.seq, command, table.clock.milliseconds)
+    if not isinstance(outcome, SignalOutcome):
+        return Refused(outcome)
+    table.waits.take_signal(party, identity, command.name)
+    return _answer(outcome)
+
+
+def _answer(outcome: SignalOutcome) -> Stepped:
+    return Stepped({}, text=outcome.value)
