@@ -138,6 +138,25 @@ def list_rows(
         print_note(f"for further rows, give {'--before' if reverse else '--after'} {bound}")
 
 
+@actors.command("trim", epilog=examples("actors trim", "account entries --key ada --before 1000"))
+@NAME
+@click.argument("rows")
+@flag("key", "The key that has the rows.", variable=False, required=True, metavar="KEY")
+@flag("after", "Only the rows with a higher id.", variable=False, metavar="ID")
+@flag("before", "Only the rows with a lower id.", variable=False, metavar="ID")
+@target_options("15s")
+@OUTPUT
+def trim_rows(target: Target, name: str, rows: str, key: str, after: str | None, before: str | None, output: str | None) -> None:
+    """Delete a range of the rows of a key, even on a full disk.
+
+    Give --after, --before or both. `rows` lists the same range. The state stays, and a running call of the key begins again.
+    """
+    from coterie.node.operations import actor_calls
+
+    answer = _run(target, name, actor_calls.trim(rows, key, after, before), "steps of the deletion")
+    print_result(answer, f"{name}: {answer['deleted']:,} deleted", output)
+
+
 @actors.command("history", epilog=examples("actors history", "cart --key ada", "cart --suspect", "cart --outcome failed --since 2h"))
 @NAME
 @KEY
@@ -272,6 +291,11 @@ def delete_actor(
             print_note("the effects of its steps stay, and the next step may have run too, so check them")
         if answer.get("waiting"):
             print_note(f"its waiting messages stay ({answer['waiting']:,}); let them run or skip them, and erase the key again")
+        if remaining := answer.get("remaining"):
+            counts = ", ".join(f"{kind}: {count:,}" for kind, count in remaining.items())
+            print_note(f"other actors still need data of the key ({counts}); erase it again when those have ended")
+        if answer.get("unsearched"):
+            print_note("other actors may keep data of the key; erase it again when all nodes run 0.11.0 or later")
         return
     asks = not yes and sys.stdin is not None and sys.stdin.isatty()
     try:

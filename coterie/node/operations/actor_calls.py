@@ -8,6 +8,7 @@ from __future__ import annotations
 import base64
 import json
 import time
+from collections import Counter
 from collections.abc import Callable, Generator
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -160,6 +161,15 @@ def rows(name: str, key: str, after: int | str | None, before: int | str | None,
     return call("actor-rows", rows=name, key=key, after=after, before=before, limit=limit, reverse=reverse)
 
 
+def trim(name: str, key: str, after: int | str | None, before: int | str | None) -> Calls[Document]:
+    step = yield from call("trim-rows", rows=name, key=key, after=after, before=before)
+    count = step["deleted"]
+    while step["next"] is not None:
+        step = yield from repeated("trim-rows", rows=name, key=key, after=step["next"], before=step["before"])
+        count += step["deleted"]
+    return {"deleted": count}
+
+
 def with_state(answer: Document) -> Document:
     """Add the decoded state and rows to an answer of `show`."""
     pages = {"rows": list(map(with_values, answer["rows"]))} if "rows" in answer else {}
@@ -248,6 +258,14 @@ def replace(key: str | None, field: str, state: bytes, if_revision: int | None) 
 
 def _erase(key: str) -> Calls[Document]:
     step = answer = yield from call("erase-key", key=key, stepwise=True)
+    remaining: Counter[str] = Counter(answer.get("remaining"))
+    after = answer.pop("next", None)
+    while after:
+        found = yield from repeated("erase-key", key=key, stepwise=True, after=after)
+        remaining.update(found.get("remaining"))
+        after = found.get("next")
+    if remaining:
+        answer["remaining"] = dict(remaining)
     while step.pop("rowsLeft", False):
         step = yield from repeated("erase-rows", key=key)
     return answer

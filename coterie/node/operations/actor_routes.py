@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 import time
+from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from typing import Final, Literal, TypeVar
@@ -30,25 +31,29 @@ from coterie.node.operations.audit import log_act
 from coterie.node.operations.key_import import import_document, import_request
 from coterie.node.operations.shown_rows import bound_in, rows_document
 from coterie.node.operations.state_api import revision_of
+from coterie.proto.formats import FORMAT_14
 from coterie.proto.packing import pack
 from coterie.proto.untrusted import decode_base64, dump_json, shown
 from coterie.state.commands import Command, Refused, Stepped, decode_result
 from coterie.state.durable import call_queries, history_queries, path_queries, row_queries, wait_queries
-from coterie.state.durable.commands import MAX_SIGNAL, METHOD, ChangeKey, DismissLetters, ticket_of, unknown_actor
+from coterie.state.durable.commands import MAX_SIGNAL, METHOD, ChangeKey, DeleteActor, DismissLetters, ticket_of, unknown_actor
 from coterie.state.durable.key_queries import decode_key, decode_key_details
 from coterie.state.durable.letter_queries import LetterList, decode_letters
 from coterie.state.durable.repairs import (
     AcceptPath,
     CancelMessage,
     ChangeLetters,
+    DiscardImport,
+    EraseMentions,
     EraseRows,
     EraseTraces,
     PauseActor,
     RetryActor,
     SignalMessage,
     SkipMessage,
+    TrimRows,
 )
-from coterie.state.durable.user_rows import TOP
+from coterie.state.durable.user_rows import TOP, read_id
 from coterie.state.messages import StateCommand, StateRead, request
 from coterie.transport.json_text import compact_json
 
@@ -58,6 +63,8 @@ ORDER_ARRIVES: Final = 0.5  # for the long polls of all processes to return
 SKIP_PATIENCE: Final = 3.0
 SWEEP_TIME: Final = 1.0  # for which one request sweeps rows
 DISCARD_STEP: Final = 1024  # letters. Closing one takes less time than requeueing it
+SEARCH_STEP: Final = 1024  # One command searches this many rows for an erased key.
+SEARCH_PLACE: Final = re.compile(r"([0-9a-f]{2}){1,512}")  # see `EraseMentions.after`
 MESSAGE_ID: Final = re.compile(r"[0-9]{1,20}-[0-9]{1,20}")  # see `id_of_message`
 PATH_ID: Final = re.compile(r"[0-9a-f]{12}")  # see `Departed.id`
 JOURNAL_ROW: Final = re.compile(r"([0-9a-f]{80})?")  # see `JournalRow`
@@ -94,6 +101,10 @@ class Node:
             raise actors_api.refusal(result.text)
         assert isinstance(result, Stepped)
         return result
+
+    def format(self) -> Procedure[int]:
+        """Return the format of the log that the commands have begun."""
+        return msgspec.msgpack.decode((yield self.read(StateRead("format", pack(())))), type=int)
 
     def letters(self, name: str, key: str = "", method: str = "", after: int = 0, most: int = 1) -> Procedure[LetterList]:
         found = decode_letters((yield self.read(StateRead("open_letters", pack((name, key, method, after, most))))))
@@ -216,7 +227,12 @@ def _methods(node: Node, query: Document) -> Procedure[Document]:
 
 
 def _import(node: Node, document: Document) -> Procedure[Document]:
-    fields = _fields(document, "data", "overwrite", "dropRows", "importId")
+    fields = _fields(document, "data", "overwrite", "dropRows", "importId", "discard")
+    if optional(fields, "discard", switch):
+        command = DiscardImport(name_of(fields), check_name("importId", fields.get("importId")))
+        while (after := (yield from node.step(command)).next) is not None:
+            command = command._replace(after=str(after))
+        return {"discarded": True}
     lines = optional(fields, "data", decode_base64) or b""
     overwrite = bool(optional(fields, "overwrite", switch))
     drop_rows = bool(optional(fields, "dropRows", switch))
@@ -228,16 +244,55 @@ def _import(node: Node, document: Document) -> Procedure[Document]:
     return answer
 
 
+def _trim(node: Node, document: Document) -> Procedure[Document]:
+    """Take one step. Its answer has the bounds of the next one."""
+    fields = _fields(document, "key", "rows", "after", "before")
+    name = text_of(fields, "rows", required=True)
+    if fields.get("after") is None and fields.get("before") is None:
+        raise InvalidRequest("the range has no bound, so it would have all rows; give after, before or both")
+    page = yield from _row_page(node, fields, row_queries.RowRange(name, high=b"\0"))  # This reads no row, but the type of the ids.
+    if (shelf := page.shelves.get(name)) is None:
+        raise InvalidRequest(f"this key has no rows {name!r:.80}; `coterie actors show` lists their names")
+    after, before = (None if (row := bound_in(fields, field, shelf)) is None else read_id(row) for field in ("after", "before"))
+    if isinstance(after, int) or isinstance(before, int):
+        # The range ends with the present rows, or else a key that keeps appending could make the steps go on for ever.
+        end = shelf.last + 1
+        if end < 1 << 63:
+            before = end if before is None else min(int(before), end)
+    step = yield from node.step(TrimRows(name_of(fields), text_of(fields, "key", required=True), name, after, before))
+    return {"deleted": step.counts["deleted"], "next": _as_text(step.next), "before": _as_text(before)}
+
+
+def _as_text(row: int | str | None) -> str | None:
+    return None if row is None else str(row)  # JSON would round a large number.
+
+
 def _one_command(operation: Operation, node: Node, document: Document) -> Procedure[Document]:
     return operation.answer((yield node.send(operation.parse(document))))
 
 
+def _delete(node: Node, document: Document) -> Procedure[Document]:
+    command = DeleteActor(actor_name(document))
+    if (yield from node.format()) >= FORMAT_14:
+        applied: Applied = yield node.send(request(command._replace(history="some")))
+        if not isinstance(decode_result(applied.result), Stepped):
+            return actors_api.deleted_document(applied)
+        command = command._replace(history="rest")
+    return actors_api.deleted_document((yield node.send(request(command))))
+
+
 def _erase(node: Node, document: Document) -> Procedure[Document]:
-    fields = _fields(document, "key", "stepwise")
+    fields = _fields(document, "key", "stepwise", "after")
     is_stepwise = optional(fields, "stepwise", switch)
+    name = name_of(fields)
+    key = text_of(fields, "key", required=True)
+    after = fields.get("after")
+    if after is not None and not (isinstance(after, str) and SEARCH_PLACE.fullmatch(after)):
+        raise InvalidRequest("after: give the `next` of the previous answer")
     try:
-        answer = yield from _erase_key(node, name_of(fields), text_of(fields, "key", required=True))
-        while (yield from _erase_rows(node, fields))["rowsLeft"]:
+        answer = {} if after else (yield from _erase_key(node, name, key))
+        answer |= yield from _erase_mentions(node, EraseMentions(name, key, after or "", SEARCH_STEP), bool(is_stepwise))
+        while not after and (yield from _erase_rows(node, {"actor": name, "key": key}))["rowsLeft"]:
             if is_stepwise:
                 return answer | {"rowsLeft": True}
         return answer
@@ -253,6 +308,20 @@ def _erase_key(node: Node, name: str, key: str) -> Procedure[Document]:
     yield from _all_steps(node, EraseTraces(name, key, letters=node.letter_topic))
     head = decode_key((yield node.read(StateRead("key", pack((name, key, False)))))).head
     return deleted | {"letters": letters, "waiting": 0 if head is None else head.waiting}
+
+
+def _erase_mentions(node: Node, command: EraseMentions, is_stepwise: bool) -> Procedure[Document]:
+    """Erase a key from the data of other actors, and count what remains there."""
+    if (yield from node.format()) < FORMAT_14:
+        return {"unsearched": True}
+    remaining: Counter[str] = Counter()
+    until = time.monotonic() + SWEEP_TIME
+    while True:
+        step = yield from node.step(command)
+        remaining.update(step.counts)
+        if step.next is None or (is_stepwise and time.monotonic() > until):
+            return {field: value for field, value in (("remaining", dict(remaining)), ("next", step.next)) if value}
+        command = command._replace(after=str(step.next))
 
 
 def _erase_rows(node: Node, document: Document) -> Procedure[Document]:
@@ -473,9 +542,11 @@ READS: Final[dict[str, Route]] = {
 TOTALS: Final = ("actor-methods",)  # the reads without keys and values, which HTTP allows to the role `read`
 CHANGES: Final[dict[str, Route]] = {
     **{name: partial(_one_command, operation) for name, operation in actors_api.ACTOR_OPERATIONS.items()},
+    "delete-actor": _delete,
     "import-keys": _import,
     "erase-key": _erase,
     "erase-rows": _erase_rows,
+    "trim-rows": _trim,
     "requeue-letters": _requeue,
     "dismiss-letters": _dismiss,
     "retry-actor": _retry,

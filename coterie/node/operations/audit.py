@@ -15,7 +15,7 @@ from coterie.state.messages import StateBatch, StateCommand
 from coterie.transport.logs import Log
 
 _DATA: Final = frozenset({"put", "delete"})  # these write the application's data, which is no act of an operator
-_LEFT_OUT: Final = frozenset({"time", "action", "step_bytes"})  # these add nothing to the log record and the route
+_LEFT_OUT: Final = frozenset({"time", "action", "step_bytes", "history"})  # these add nothing to the log record and the route
 # A key of an actor is often personal data, which must not outlast its deletion.
 _WITH_KEYS: Final = frozenset({"change_key", *ops_in(repairs)})
 
@@ -29,7 +29,7 @@ def log_act(node: str, route: str, message: Any, caller: str, answer: Mapping[st
     if any(op in _WITH_KEYS for op, _ in encoded):
         fields = [(name, _masked(name, value)) for name, value in dict(fields).items() if name not in ("most", "keyed", "shelves", "stamp")]
         fields += [("afresh", ("action", "afresh") in fields)]
-        answer = {name: _masked(name, value) for name, value in answer.items() if name not in ("next", "through", "notice")}
+        answer = {name: _masked(name, value) for name, value in answer.items() if name not in ("next", "through", "before", "notice")}
     target = " ".join(f"{name}={_shown(value)}" for name, value in fields if value and name not in _LEFT_OUT)
     _log(node, route, target, caller, answer)
 
@@ -42,7 +42,7 @@ def _masked(name: str, value: object) -> object:
     if isinstance(value, list) and name not in ("finishedSteps", "unfinishedSteps"):
         return len(value)
     # The name of a signal is as private as a key.
-    return value.encode() if name in ("key", "after", "name") and isinstance(value, str) else value
+    return value.encode() if name in ("key", "after", "before", "name") and isinstance(value, str) else value
 
 
 def _log(node: str, route: str, target: str, caller: str, answer: Mapping[str, object]) -> None:

@@ -13,6 +13,7 @@ import msgspec
 
 from coterie.actors.handler_messages import REQUEUED
 from coterie.proto.dead_letter import PREFIX as LETTER
+from coterie.proto.formats import FORMAT_14
 from coterie.proto.record_batch import (
     CALLER_HEADER,
     IDENTITY_HEADER,
@@ -47,7 +48,7 @@ from coterie.state.durable.commands import (
     seq_of,
 )
 from coterie.state.durable.grants import Clock
-from coterie.state.durable.history_tables import Draft, HistoryRows, PastAttempt, PastStep, Record, Sender, class_of
+from coterie.state.durable.history_tables import Draft, HistoryRows, PastAttempt, PastStep, Record, Sender, class_of, of_erased_sender
 from coterie.state.durable.history_waits import PastWaits
 from coterie.state.durable.journal_entries import Entry, journal_key
 from coterie.state.durable.journals import Journals
@@ -282,7 +283,11 @@ class Histories(dict[str, HistoryRows]):
             findings=(*draft.findings[: KEPT_FINDINGS - 1], _LOW_COUNTS) if draft.lacks_restarts else draft.findings,
             traceback=run.traceback or draft.traceback,
         )
-        self._add(rows, rows.with_first_sender(record) if REQUEUED in headers else record)
+        if REQUEUED in headers:
+            record = rows.with_first_sender(record)
+        elif record.sender is not None and record.sender.key is None and self._clock.format >= FORMAT_14:
+            record = of_erased_sender(record, Sender(record.sender.kind, record.sender.name, None))
+        self._add(rows, record)
 
     def note_change(self, party: Party, outcome: str, state: bytes | None, row_count: int | None = 0) -> None:
         """Record that an operator has replaced, imported or deleted a state."""
@@ -383,8 +388,13 @@ def _sender_of(message: Message, headers: dict[str, str]) -> Sender | None:
         return Sender("process", headers[PROCESS_HEADER][:MAX_NAME])
     if (tick := Tick.of(headers)) is not None:
         return Sender("timer", tick.name[:MAX_NAME])
+    return caller_in(headers)
+
+
+def caller_in(headers: Mapping[str, str]) -> Sender | None:
+    """Return the actor that has sent a message, if its headers name one."""
     try:
-        return _decode_sender(headers.get(CALLER_HEADER, ""))
+        return _decode_sender(headers[CALLER_HEADER]) if CALLER_HEADER in headers else None
     except msgspec.DecodeError:
         return None
 

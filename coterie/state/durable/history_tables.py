@@ -69,7 +69,8 @@ class Record(msgspec.Struct, array_like=True, frozen=True, gc=False):
     at: int  # The Unix time of the record's commit, in milliseconds.
     number: int
     key: str
-    kind: str  # The kind is "ask", "tell", "record" (from a topic) or "operator".
+    # The kind is "ask", "tell", "record" (from a topic) or "operator". It is "" if a snapshot has replaced a damaged record.
+    kind: str
     outcome: str
     label: str = ""
     call: str = ""
@@ -189,25 +190,31 @@ class HistoryRows:
         if record.sender is not None and record.sender.key:
             rows.add(text_key(record.sender.name, record.sender.key) + end)
         if record.outcome in _SET_ASIDE and record.sender is not None and record.sender.key != "":
-            rows.add(self._digest_of_message(record) + end)
+            rows.add(self._digest_of_message(record.key, record.call) + end)
         return rows, len(pack(record)) + ROW_BYTES * (1 + len(rows))
 
-    def _digest_of_message(self, record: Record) -> bytes:
-        return text_key(self.actor.name, record.key, record.call)
+    def _digest_of_message(self, key: str, call: str) -> bytes:
+        return text_key(self.actor.name, key, call)
 
     def with_first_sender(self, requeued: Record) -> Record:
         """Add the key that has sent a requeued message, so that its erasure applies."""
-        for row in self._rows_of(self._digest_of_message(requeued), 1):
-            if (sender := self.indexed(row)[1].sender) is not None:
-                record = msgspec.structs.replace(requeued, sender=sender._replace(kind="requeue"))
-                if sender.key is None:  # The sender's key is erased, so we can't tell which names quote that key, and must erase them all.
-                    return _without_key(without_values(record), Party(sender.name, ""), lambda text: True)
-                return record
-        return requeued
+        if (first := self.first_sender(requeued.key, requeued.call)) is None:
+            return requeued
+        sender = first._replace(kind="requeue")
+        return of_erased_sender(requeued, sender) if sender.key is None else msgspec.structs.replace(requeued, sender=sender)
 
-    def indexed(self, row: bytes) -> tuple[Table[Record], Record]:
+    def first_sender(self, key: str, call: str) -> Sender | None:
+        """Return the key that has sent the message of a dead letter, if a record says so."""
+        for row in self._rows_of(self._digest_of_message(key, call), 1):
+            if (found := self.indexed(row)) is not None:
+                return found[1].sender
+        return None
+
+    def indexed(self, row: bytes) -> tuple[Table[Record], Record] | None:
+        """Return the record for a row of the index, or None if damage has taken it."""
         table = self.suspects if row[-1] else self.records
-        return table, table[row[DIGEST_BYTES:-1]]
+        record = table.get(row[DIGEST_BYTES:-1])
+        return None if record is None else (table, record)
 
     # -- removal ----------------------------------------------------------------------------------------------------------------
 
@@ -242,7 +249,16 @@ class HistoryRows:
         for table in (self.records, self.suspects):
             for record in list(islice(table, most)):
                 self._remove(table, record)
-        return len(self.records) + len(self.suspects)
+        return self.records.count_readable() + self.suspects.count_readable()
+
+    def drop_rows(self, most: int) -> int:
+        """Like `drop_some`, but also remove the drafts and the rest of the index."""
+        if left := self.drop_some(most):
+            return left
+        for table in (self.drafts, self.index):
+            for row in [row for row, _ in islice(table.items(), most)]:
+                table.remove(row)
+        return self.drafts.count_readable() + self.index.count_readable()
 
     def erase(self, party: Party, quotes: Callable[[str], bool], most: int) -> int:
         """Remove a key's records and traces. Returns the rest of `most`."""
@@ -251,14 +267,42 @@ class HistoryRows:
             for row in [row for row, _ in self.drafts.items(own, own + END)]:
                 self.drafts.remove(row)
             for row in self._rows_of(own, most):
-                self._remove(*self.indexed(row))
+                self._take(row)
                 most -= 1
         for row in self._rows_of(text_key(*party), most):
-            table, record = self.indexed(row)
-            self._remove(table, record)
-            self._add(table, _without_key(without_values(record), party, quotes))
+            if (found := self._take(row)) is not None:
+                table, record = found
+                self._add(table, _without_key(without_values(record), party, quotes))
             most -= 1
         return most
+
+    def _take(self, row: bytes) -> tuple[Table[Record], Record] | None:
+        """Remove a row of the index with its record, and return that like `indexed`."""
+        found = self.indexed(row)
+        if found is not None and row in self._footprint(*found)[0]:
+            self._remove(*found)
+            return found
+        self.index.remove(row)
+        return None
+
+    def erase_in(self, table: Table[Record], record: Record, party: Party, quotes: Callable[[str], bool]) -> None:
+        """Erase a key from one record without the index, and from the record's errors."""
+        if (self.actor.name, record.key) == party:
+            self._remove(table, record)
+            return
+        is_from_key = record.sender is not None and (record.sender.name, record.sender.key) == party
+        if is_from_key or any((step.actor, step.key) == party for step in record.steps):
+            erased = _without_key(without_values(record), party, quotes)
+        else:
+            erased = msgspec.structs.replace(
+                record,
+                error=_unquoted(record.error, quotes),
+                attempts=tuple(each._replace(error=_unquoted(each.error, quotes)) for each in record.attempts),
+                steps=tuple(each._replace(error=_unquoted(each.error, quotes)) for each in record.steps),
+            )
+        if erased != record:
+            self._remove(table, record)
+            self._add(table, erased)
 
     def _rows_of(self, digest: bytes, most: int) -> list[bytes]:
         return [row for row, _ in islice(self.index.items(digest, digest + END), most)]
@@ -268,6 +312,25 @@ def class_of(error: str) -> str:
     """Return the class in the description of an error, whose text may quote values."""
     name = error.partition(":")[0]
     return name if name.isascii() and name.isidentifier() else ""
+
+
+def _unquoted(error: str, quotes: Callable[[str], bool]) -> str:
+    return class_of(error) or ERASED if quotes(error) else error
+
+
+def draft_without_quotes(draft: Draft, quotes: Callable[[str], bool]) -> Draft:
+    """Return a draft whose errors that quote a key have only their class."""
+    return draft._replace(
+        attempts=tuple(each._replace(error=_unquoted(each.error, quotes)) for each in draft.attempts),
+        errors=tuple((step, _unquoted(error, quotes)) for step, error in draft.errors),
+    )
+
+
+def of_erased_sender(record: Record, sender: Sender) -> Record:
+    """Return the record of a message whose sender's key is erased."""
+    record = msgspec.structs.replace(record, sender=sender)
+    # We can't tell which names quote that key, so we must erase them all.
+    return _without_key(without_values(record), Party(sender.name, ""), lambda text: True)
 
 
 def without_values(record: Record) -> Record:

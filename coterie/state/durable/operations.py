@@ -5,7 +5,6 @@ A command that ends a turn takes effect here, by fencing. The process then learn
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
 from itertools import islice
 from typing import Any, Final
@@ -39,6 +38,7 @@ from coterie.state.durable.journal_entries import journal_key
 from coterie.state.durable.key_tables import Head
 from coterie.state.durable.keys import Keys
 from coterie.state.durable.letters import Failed, letter_for
+from coterie.state.durable.mentions import ERASED, erase_mentions, quotes
 from coterie.state.durable.outputs import is_topic
 from coterie.state.durable.receipts import owner_of
 from coterie.state.durable.row_imports import misaddressed
@@ -52,7 +52,6 @@ DELETED: Final = "an operator has deleted the key while this message was half do
 # The error is marked as deliberate. After an unexpected error, an asking actor would retry, and so run the message again on the key's
 # initial state.
 _DELETED_REPLY: Final = Output("error", ENDED, DELETED.encode(), {ERROR_DETAILS: '{"deliberate":true}'})
-ERASED: Final = "an operator has erased the key that this error was about"
 
 
 # -- states -------------------------------------------------------------------------------------------------------------------------
@@ -196,14 +195,14 @@ def erase_traces(table: ActorTable, command: repairs.EraseTraces, index: int) ->
     if command.after > AWAITS_OUTBOX:
         # The history is erased last, after the command that adds to the outbox. A node that has recovered from disk damage may lack some
         # history records, so their number must not decide which command that is.
-        if table.histories.erase(Party(name, key), lambda text: _quotes(text, key), command.most):
+        if table.histories.erase(Party(name, key), lambda text: quotes(text, key), command.most):
             return Stepped({}, command.after)
         return Stepped({}, command.after if table.sent < command.after - AWAITS_OUTBOX else None)
     owner = owner_of(name, key)
     for actor in table.values():  # We check all actors, because a caller's error quotes the error of its callee.
-        if actor.error_of == owner or _quotes(actor.error, key):
+        if actor.error_of == owner or quotes(actor.error, key):
             actor.error = ERASED
-        if _quotes(actor.unused, key):
+        if quotes(actor.unused, key):
             actor.unused = ""
     if table.journals.forget_dismissed(Party(name, key)):
         return Stepped({}, command.after)
@@ -214,10 +213,6 @@ def erase_traces(table: ActorTable, command: repairs.EraseTraces, index: int) ->
         table.outputs.publish(name, Output("publish", topic, b"", erasure_headers(name, key)))
         after = AWAITS_OUTBOX + table.sent + len(table.outbox)
     return Stepped({"replies": count}, after)
-
-
-def _quotes(text: str, key: str) -> bool:
-    return any(re.search(rf"(?<![0-9A-Za-z]){re.escape(form)}(?![0-9A-Za-z])", text) for form in (key, ascii(key)[1:-1]))
 
 
 def dismiss_letters(table: ActorTable, command: DismissLetters, index: int) -> Result:
@@ -377,8 +372,11 @@ OPERATIONS: Final[dict[type, Callable[[ActorTable, Any, int], Result]]] = {
     repairs.CorrectState: correct_state,
     repairs.ImportKeys: import_keys,
     repairs.StageRows: row_imports.stage_rows,
+    repairs.DiscardImport: row_imports.discard_import,
+    repairs.TrimRows: row_imports.trim_rows,
     repairs.EraseRows: row_imports.erase_rows,
     repairs.EraseTraces: erase_traces,
+    repairs.EraseMentions: erase_mentions,
     repairs.RingTimers: ActorTable.ring_timers,
     repairs.PauseActor: pause_actor,
     repairs.RetryActor: retry_actor,

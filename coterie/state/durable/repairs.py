@@ -17,6 +17,7 @@ from coterie.proto.formats import FORMAT_11, FORMAT_13, FORMAT_14
 from coterie.state.declarations import Effect, declare
 from coterie.state.durable.commands import (
     MAX_KEY,
+    MAX_ROW_ID,
     ActorRecord,
     Key,
     Message,
@@ -35,6 +36,7 @@ MAX_STEP: Final = 4096  # One command scans at most this many rows.
 
 AnyKey = Annotated[str, Meta(max_length=MAX_KEY)]
 Rows = Annotated[int, Meta(ge=1, le=MAX_STEP)]
+RowId = Annotated[int, Meta(ge=-(1 << 63), le=(1 << 63) - 1)] | Annotated[str, Meta(max_length=MAX_ROW_ID)]
 JournalRow = Annotated[str, Meta(pattern="^([0-9a-f]{80})?$")]  # This is a `journal_key` in hex digits, or "" for the start of the table.
 
 
@@ -230,6 +232,31 @@ class ImportKeys(NamedTuple):
     stamp: Text = ""
 
 
+@declare("discard_import", since=FORMAT_14, role=Role.NODE, effect=Effect.MAINTAINS)
+class DiscardImport(NamedTuple):
+    """Discard the staged rows of a failed import. Returns Stepped or Refused."""
+
+    actor: Name
+    stamp: Name
+    after: Annotated[str, Meta(pattern="^([0-9a-f]{32})?$")] = ""  # The search continues after this space, in hex digits.
+    most: Rows = 256
+
+
+@declare("trim_rows", since=FORMAT_14, role=Role.NODE, effect=Effect.MAINTAINS)
+class TrimRows(NamedTuple):
+    """Delete the first rows with `after < id < before`. Returns Stepped or Refused.
+
+    The only count is "deleted".
+    """
+
+    actor: Name
+    key: Key
+    rows: Name
+    after: RowId | None = None
+    before: RowId | None = None
+    most: Rows = 1024
+
+
 @declare("erase_rows", since=FORMAT_13, role=Role.NODE, effect=Effect.MAINTAINS)
 class EraseRows(NamedTuple):
     """Sweep some deleted or staged rows of a key. Returns Stepped or Refused."""
@@ -248,6 +275,19 @@ class EraseTraces(NamedTuple):
     after: Number = 0
     most: Rows = 1024
     letters: Text = ""  # The topic with the copies of dead letters. "" stands for the topic that the latest commit named.
+
+
+@declare("erase_mentions", since=FORMAT_14, role=Role.NODE, effect=Effect.MAINTAINS)
+class EraseMentions(NamedTuple):
+    """Erase a key from some rows of other actors. Returns Stepped or Refused.
+
+    The result counts the rows that must stay for now.
+    """
+
+    actor: Name
+    key: Key
+    after: Annotated[str, Meta(pattern=r"\A([0-9a-f]{2}){0,512}\Z")] = ""
+    most: Rows = 1024
 
 
 @declare("ring_timers", since=FORMAT_11, role=Role.OPERATE, effect=Effect.MAINTAINS)
