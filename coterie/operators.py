@@ -222,6 +222,13 @@ class ActorOperator(_Operator):
         """
         return actor_calls.with_values(self._run(actor_calls.rows(name, check_key(key), after, before, limit, reverse)))
 
+    def trim(self, name: str, *, key: Key, after: int | str | None = None, before: int | str | None = None) -> Document:
+        """Delete a key's rows with `after < id < before`, even on a full disk.
+
+        It needs at least one bound. The state stays, and a running call of the key begins again. The answer counts the rows in `deleted`.
+        """
+        return self._run(actor_calls.trim(name, check_key(key), after, before))
+
     def history(
         self,
         *,
@@ -374,6 +381,10 @@ class AsyncActorOperator(_Operator):
     ) -> Document:
         """Return a page of a key's rows with this name: up to 1,000, or about 1 MiB."""
         return actor_calls.with_values(await self._run(actor_calls.rows(name, check_key(key), after, before, limit, reverse)))
+
+    async def trim(self, name: str, *, key: Key, after: int | str | None = None, before: int | str | None = None) -> Document:
+        """Delete a key's rows with `after < id < before`, even on a full disk."""
+        return await self._run(actor_calls.trim(name, check_key(key), after, before))
 
     async def history(
         self,

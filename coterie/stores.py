@@ -516,9 +516,7 @@ class Group(Generic[T]):
             return self.add(name, part)
         both = request_encoded([commands.encode(put), commands.encode(self._requests.add(name, part))], None)
         both.continues = standing.continues()
-        for outcome in cast(AppliedBatch, Write(store._node, both).answer()).outcomes:
-            if isinstance(outcome, BaseException):
-                raise outcome
+        for outcome in cast(AppliedBatch, Write(store._node, both).answer()).results():
             result = _result(outcome)
         return result == _COMPLETE
 

@@ -296,7 +296,7 @@ class Proposals:
         if len(request.growing) in (0, len(request.ops)):
             self._end(request, error)
             return
-        alone = SessionExpired("the other commands of the batch were refused; send this one alone")
+        alone = SessionExpired(f"the other commands of the batch were refused, so send this one alone. The cause: {error}")
         request.outcomes = [(0, error if op in request.growing else alone) for op, _ in request.commands]
         self._end(request)
 

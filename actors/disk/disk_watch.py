@@ -31,7 +31,7 @@ _MEANS: Final = {
 }
 MAKE_ROOM: Final = (
     "free space on that file system, enlarge it, drain or purge the backlog, delete keys of stores, "
-    "delete topics or lower the retention; the node continues by itself"
+    "delete rows with `coterie actors trim`, delete topics or lower the retention; the node continues by itself"
 )
 STORES_NOTHING: Final = "this node stores no new entries, because its disk is full; it continues by itself when there is space again"
 SHARE: Final = 8  # the reserve is at most 1/8 of the file system; a follower stores nothing more when only 1/8 of the reserve is free
@@ -60,11 +60,19 @@ class Reserve:
 
     Args:
         wanted: `Config.disk_reserve`.
+
+    Attributes:
+        largest: A sentence that names the largest kinds of data, or "". The supervisor sets it.
     """
 
     def __init__(self, stores: Mapping[str, LmdbStore], wanted: int) -> None:
         self._stores, self._wanted = stores, wanted
         self.rooms: dict[str, Room] = {}
+        self.largest = ""
+
+    def remedy(self) -> str:
+        """Return how to make room, and which data takes the most."""
+        return f"{MAKE_ROOM}. {self.largest}" if self.largest else MAKE_ROOM
 
     def look(self) -> tuple[int, int]:
         """Measure all stores. Returns the worst level, and the fewest spare bytes."""
@@ -94,17 +102,22 @@ class Reserve:
         # To leave a level, the free space must exceed the limit by a margin, so that the level does not flap.
         if before is not None and before.level:
             least, enough = least * (2 if before.level == FULL else 1), int(reserve * ENOUGH)
+        credit = self._credit(store) if free < enough else 0
+        if credit >= enough:
+            # The buffer has a whole reserve inside its file, so only the log still needs the file system. The buffer's file never
+            # shrinks, so a higher limit could refuse writes for ever, however much the operator deletes.
+            least = enough = int(reserve // SHARE * (ENOUGH if before is not None and before.level else 1))
         if store.full or free < least:
             return Room(free, reserve, FULL, 0)
         spare = (free - least) // 2  # each record is stored twice: in the log and in the buffer
-        low = free < enough and free + min(self._credit(store), enough // 2) < enough
+        low = free < enough and free + min(credit, enough // 2) < enough
         return Room(free, reserve, LOW if low else 0, spare)
 
     def _credit(self, store: LmdbStore) -> int:
         """Return the free bytes in another file that count towards a store's reserve.
 
         A buffer that once filled the disk leaves the log only the reserve. The log is bounded, and its entries end up in the
-        buffer's free pages. It can't write there itself, so these count for at most half of its reserve.
+        buffer's free pages. It can't write there itself, so less than a whole reserve of them counts for at most half of its own.
         """
         buffer = self._stores.get("buffer")
         if buffer is None or buffer is store or buffer.path.stat().st_dev != store.path.stat().st_dev:
@@ -115,7 +128,7 @@ class Reserve:
         """Describe the stores that lack space. Returns "" if all have enough."""
         return "; ".join(
             f"the disk of the {_NAMES[name]} is {'full' if room.level == FULL else 'nearly full'}: {room.free >> 20} MiB are left for {self._stores[name].path}, "
-            f"and disk_reserve keeps {room.reserve >> 20} MiB free; {MAKE_ROOM}"
+            f"and disk_reserve keeps {room.reserve >> 20} MiB free; {self.remedy()}"
             for name, room in tuple(self.rooms.items())
             if room.level
         )

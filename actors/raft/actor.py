@@ -110,6 +110,7 @@ class RaftActor(Actor[_Message]):
         on_stream: Serves direct streams at the Raft port, see `RaftServer`.
         room: Returns the free space on this node's disks, like `Reserve.look`.
         spent: Returns whether less than half of the reserve was left then.
+        remedy: Returns how to make room, like `Reserve.remedy`.
     """
 
     concern = "raft"
@@ -134,6 +135,7 @@ class RaftActor(Actor[_Message]):
         admit: Callable[[socket.socket], bool] | None = None,
         room: Callable[[], tuple[int, int]] = lambda: (0, 1 << 60),
         spent: Callable[[], bool] = lambda: False,
+        remedy: Callable[[], str] = lambda: MAKE_ROOM,
         seed: int | None = None,
     ) -> None:
         super().__init__(node_id, on_crash)
@@ -145,6 +147,7 @@ class RaftActor(Actor[_Message]):
         self._room, self._measure_at = room, 0.0
         self._unmeasured = 0  # bytes
         self._spent = spent
+        self._remedy = remedy
         self._refuses = ""  # why this server refuses publishes and commands, "" if it accepts them
         self._sink = Sink(keep=wait_for_sink)
         self._random = random.Random(seed)
@@ -445,7 +448,10 @@ class RaftActor(Actor[_Message]):
         short = self.core.short_of_room(now)
         self._refuses = ""
         if short:
-            self._refuses = f"publishes and commands are refused, since the disks of {', '.join(sorted(short))} have less free space than their reserve: {MAKE_ROOM}"
+            nodes = ", ".join(sorted(short))
+            self._refuses = (
+                f"publishes and commands are refused, since the disks of {nodes} have less free space than their reserve: {self._remedy()}"
+            )
 
     def _begin(self) -> Ready | None:
         """Take the next `Ready`, do the steps that precede the disk write, and return it."""

@@ -220,7 +220,8 @@ class SnapshotManager:
     def look(self) -> None:
         """If the log is due for compaction, ask the state machine what it has on disk."""
         last, size = self.core.last_index, self.core.log.total_bytes
-        squeezed = self._compaction.squeezed = self.core.room > 0
+        # Free pages of the buffer can lift the level of a spent reserve, but the log can't grow into them.
+        squeezed = self._compaction.squeezed = self.core.room > 0 or self.core.spent
         pause = SQUEEZE_PAUSE if squeezed else self._age_pause
         now = time.monotonic() if pause else 0.0
         grown = last - self._looked_at[0] >= LOOK_ENTRIES or size - self._looked_at[1] >= LOOK_BYTES

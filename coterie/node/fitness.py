@@ -119,10 +119,15 @@ class Fitness(NamedTuple):
             return Condition("stalled", self.signs.disk_stalled)
         return Condition("waiting", self.reason)
 
-    def refusal(self, node: str) -> CoterieError | None:
-        """Return the error for new work, if this node could not apply it."""
+    def refusal(self, node: str, largest: str = "") -> CoterieError | None:
+        """Return the error for new work, if this node could not apply it.
+
+        Args:
+            largest: See `Reserve.largest`.
+        """
         if self.cause is Cause.DISK_FULL:
-            return DiskFull(f"the disk of {node} is full, so it takes no new work; free space on it, or use another host", reason=UNFIT)
+            text = f"the disk of {node} is full, so it takes no new work; free space on it, or use another host"
+            return DiskFull(f"{text}. {largest}" if largest else text, reason=UNFIT)
         # Without a leader, nothing is proposed, so a request can safely wait for a slow disk.
         left_behind = self.cause is Cause.DISK_STALLED and not self.signs.no_leader
         gets_no_log = self.cause is Cause.UNREACHABLE and self.signs.no_leader

@@ -9,12 +9,13 @@ from __future__ import annotations
 import contextlib
 import os
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
 
 from coterie.actors.errors import StorageError
 from coterie.actors.event_bus import GetMissed
 from coterie.actors.membership.messages import GetMembership
+from coterie.actors.messages import TopicStatus
 from coterie.actors.quorum.topology import Observed
 from coterie.actors.raft.messages import GetRaftView, RaftView
 from coterie.actors.replication.messages import GetReplicationView, Topology
@@ -24,11 +25,13 @@ from coterie.node.metrics.metrics import SAMPLE_EVERY
 from coterie.node.start import Components
 from coterie.node.status import living_voters
 from coterie.state.messages import GetJobs, GetTasks
+from coterie.state.space import describe_largest
 from coterie.state.tasks.reports import TaskReport
 from coterie.state.tasks.warnings import warnings
 from coterie.transport import logs
 
 REFRESH: Final = 5.0  # seconds between requests for the components' views
+MOST_TOPICS: Final = 1000  # On a full disk, we look for the largest among this many topics. More would hold up the publisher.
 LOGGED: Final = frozenset({"options", "functions", "evicted", "dropped", "cut_off"})  # troubles of tasks that no single process sees
 
 
@@ -40,6 +43,7 @@ class MetricsUpdater:
         self._log = logs.Log(f"coterie.{observed.me}.supervisor", observed.me, "supervisor")
         self._logged: set[tuple[str, str]] = set()  # the kinds and names of the present troubles
         self._refresh_at = self.next_time = time.monotonic()
+        self._lacked_room = False  # Whether a disk lacked room at the latest refresh.
 
     def topology_changed(self, topology: Topology) -> None:
         self.metrics.term.set(topology.term)
@@ -57,11 +61,16 @@ class MetricsUpdater:
             return False
         self.next_time = now + SAMPLE_EVERY
         self.metrics.inboxes.sample(self._actors())
-        if now < self._refresh_at:
+        if now < self._refresh_at and self._lacks_room == self._lacked_room:
             return False
+        self._lacked_room = self._lacks_room
         self._refresh_at = now + REFRESH
         self._refresh()
         return True
+
+    @property
+    def _lacks_room(self) -> bool:
+        return bool(self._observed.raft.refuses) or any(room.level for room in tuple(self._components.reserve.rooms.values()))
 
     def _actors(self) -> Iterator[tuple[str, Any]]:
         yield "supervisor", self._supervisor
@@ -94,11 +103,24 @@ class MetricsUpdater:
     def _show_tasks(self, report: TaskReport) -> None:
         """Update the metrics. The leader also logs the troubles that have begun."""
         self.metrics.tasks.show(report)
+        self._name_largest(report)
         self.metrics.stores.show(report.stores or ())
         present = [each for each in report.findings if each.kind in LOGGED] if self._observed.topology.leads else []
         for text in warnings((each for each in present if (each.kind, each.name) not in self._logged), 0, report.limit_bytes):
             self._log.warning("%s", text)
         self._logged = {(each.kind, each.name) for each in present}
+
+    def _name_largest(self, report: TaskReport) -> None:
+        """Update what the errors and warnings about full disks name."""
+
+        def name(topics: Iterable[TopicStatus]) -> None:
+            uses = [*report.largest, *((each.size, f"the topic {each.topic!r}") for each in topics)]
+            self._components.reserve.largest = describe_largest(uses)
+
+        if self._lacks_room:
+            self._show(self._components.publisher.ask(GetReplicationView(most=MOST_TOPICS), block=False), lambda view: name(view.topics))
+        else:
+            name(())
 
     def _show(self, asked: LightFuture, show: Callable[[Any], None]) -> None:
         self._when_done(asked, lambda asked: None if asked.error is not None else show(asked.get(timeout=0)))

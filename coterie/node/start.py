@@ -419,6 +419,7 @@ class Components:
             admit=local_users.is_of_owner if self._owner_only else None,
             room=self.reserve.look,
             spent=self.reserve.is_spent,
+            remedy=self.reserve.remedy,
             foreign_snapshots=self.interop.snapshots(),
             on_crash=self.on_crash,
         )
@@ -489,7 +490,7 @@ class Components:
 
     def refusal(self) -> CoterieError | None:
         """Return the error for new work, if this node could not apply it."""
-        return self.fitness.refusal(self.config.node_id)
+        return self.fitness.refusal(self.config.node_id, self.reserve.largest)
 
     def can_store(self) -> bool:
         """Return False while a disk is too full for the log. Thread-safe."""

@@ -93,6 +93,7 @@ from coterie.state.messages import (
 from coterie.state.needs import NeedReports
 from coterie.state.ports import Ports
 from coterie.state.processes import Processes
+from coterie.state.space import largest_uses
 from coterie.state.standing_aside import StandingAside
 from coterie.state.state import SharedState
 from coterie.state.stores import node as store_node
@@ -182,7 +183,9 @@ class StateCore:
             report = task_reports.report(self.state, int(self._ports.wall() * 1000))
             warnings = (*report.warnings, *self._stores.warnings(self._ports.now()), *reached_limits(self.state))
             warnings += tuple(evicted_replies(self.state, self._ports.wall()))
-            reply.set(report._replace(warnings=warnings, stores=store_reports.report(self.state.stores)))
+            reply.set(
+                report._replace(warnings=warnings, stores=store_reports.report(self.state.stores), largest=tuple(largest_uses(self.state)))
+            )
         else:
             self._note(message)
             reply.set(True)

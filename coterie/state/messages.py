@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 import attrs
 
-from coterie.actors.errors import CoterieError, PayloadTooLarge, VersionMismatch
+from coterie.actors.errors import CoterieError, PayloadTooLarge, SessionExpired, VersionMismatch
 from coterie.actors.host_process import forks
 from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.messages import Apply, Consistency, Read, Request
@@ -122,6 +122,13 @@ class AppliedBatch:
         if isinstance(outcome, BaseException):
             raise outcome
         return outcome
+
+    def results(self) -> list[bytes]:
+        """Return all results, for commands that belong together. Raises the first cause."""
+        errors = [outcome for outcome in self.outcomes if isinstance(outcome, BaseException)]
+        if errors:  # A `SessionExpired` only follows from the error of another command.
+            raise min(errors, key=lambda error: isinstance(error, SessionExpired))
+        return [outcome for outcome in self.outcomes if isinstance(outcome, bytes)]
 
 
 # We don't use `secrets` because it releases the GIL for each name. A busy process takes half a millisecond to get it back.

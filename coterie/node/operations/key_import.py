@@ -13,7 +13,7 @@ import secrets
 import shutil
 import tempfile
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Final, NamedTuple
 
@@ -115,9 +115,7 @@ def _as_changes(rows: list[RowLine]) -> list[tuple[str, RowChanges]]:
 def import_document(applied: AppliedBatch) -> Document:
     """Convert its reply. `kept` has places, since the audit log must get no keys."""
     results = []
-    for outcome in applied.outcomes:
-        if isinstance(outcome, BaseException):
-            raise outcome
+    for outcome in applied.results():
         if isinstance(result := decode_result(outcome), Refused):
             raise InvalidRequest(result.text)
         results.append(result)
@@ -190,7 +188,14 @@ def import_lines(
                 total += 1
                 tell("lines checked", total, 0)
             _check_rows(spool)
-            result = _send_all(lambda fields: send(fields | options), _in_order(spool), lambda done: tell("lines stored", done, total))
+            try:
+                result = _send_all(lambda fields: send(fields | options), _in_order(spool), lambda done: tell("lines stored", done, total))
+            except BaseException:
+                # The first error says more than one of this request. If it fails, the cluster discards the rows after `STAGED_FOR`.
+                with suppress(Exception):
+                    if spool.execute("SELECT 1 FROM items").fetchone():
+                        send({"importId": options["importId"], "discard": True})
+                raise
     except sqlite3.OperationalError as error:
         raise StorageError(f"the temporary copy of the lines has failed: {error}; set TMPDIR to a directory with room") from None
     if overwrite and result.kept:

@@ -1,18 +1,32 @@
-"""The rules that stage the rows of an import, and that erase rows. Pure code.
+"""The rules that stage the rows of an import, and that trim or erase rows. Pure code.
 
 A staged space has no owner, and no head names it. `ImportKeys` hands it to its key, together with the state and the timers.
 """
 
 from __future__ import annotations
 
+from itertools import islice
 from typing import Final
 
 from coterie.state.commands import Done, Refused, Result, Stepped
-from coterie.state.durable.commands import Shelf, unknown_actor, wrong_address
+from coterie.state.durable.commands import MAX_ROW_ID, RowChanges, Shelf, unknown_actor, wrong_address
 from coterie.state.durable.key_tables import Head
-from coterie.state.durable.repairs import EraseRows, ImportedShelf, StageRows
+from coterie.state.durable.repairs import DiscardImport, EraseRows, ImportedShelf, StageRows, TrimRows
 from coterie.state.durable.table import ActorTable
-from coterie.state.durable.user_rows import Owner, Staged, UserRows, is_valid, space_for, spaces_of
+from coterie.state.durable.user_rows import (
+    SPACE_BYTES,
+    SWEEP_BYTES,
+    TEXT,
+    TOP,
+    Owner,
+    Staged,
+    UserRows,
+    is_valid,
+    number_id,
+    read_id,
+    space_for,
+    spaces_of,
+)
 
 INCOMPLETE: Final = (
     "the rows that have arrived for a key don't match its line, so the key is unchanged. "
@@ -90,6 +104,56 @@ def take(user: UserRows, key: str, shelves: dict[str, Shelf]) -> dict[str, Shelf
             user.staged.remove(shelf.space)
         user.owners.add(shelf.space, Owner(key, name))
     return shelves
+
+
+def discard_import(table: ActorTable, command: DiscardImport, index: int) -> Result:
+    if (keys := table.keyed.get(command.actor)) is None:
+        return Stepped({})
+    user = keys.rows.user
+    low = bytes.fromhex(command.after.strip()) + b"\0"
+    found = [staged for _, staged in islice(user.staged.items(low, TOP * (SPACE_BYTES + 1)), command.most)]
+    for staged in found:
+        if staged.stamp == command.stamp:
+            user.discard(staged)
+    table.stirred[command.actor] = None
+    return Stepped({}, found[-1].shelf.space.hex() if len(found) == command.most else None)
+
+
+def trim_rows(table: ActorTable, command: TrimRows, index: int) -> Result:
+    if refusal := misaddressed(table, command.actor, command.key):
+        return Refused(refusal)
+    keys = table.keyed[command.actor]
+    head = keys.rows.find(command.key)
+    if head is None or (shelf := head.shelves.get(command.rows)) is None:
+        return Stepped({"deleted": 0})
+    bounds = [bound for bound in (command.after, command.before) if bound is not None]
+    if any(isinstance(bound, str) != shelf.is_text or len(_stored_id(bound)) > MAX_ROW_ID + 1 for bound in bounds):
+        return Refused("a bound is no valid id of these rows; see `coterie actors rows`")
+    low = b"" if command.after is None else _stored_id(command.after) + b"\0"
+    high = TOP if command.before is None else _stored_id(command.before)
+    found = []
+    work = command.most
+    for row, data in keys.rows.user.between(shelf.space, low, high) if low < high else ():
+        found.append(row)
+        work -= 1 + len(data) // SWEEP_BYTES
+        if work <= 0:
+            break
+    if not found:
+        return Stepped({"deleted": 0})
+    keys.rows.change_rows(head, RowChanges(command.rows, shelf.is_text, dict.fromkeys(found), shelf.last), "")
+    # An idle instance may have kept these rows, and a running call may have read them. The new version makes both load the key again.
+    head.version = head.version and table.clock.revision
+    table.stirred[command.actor] = None
+    if head.key in keys.grants:
+        table.notify(keys.record)
+        keys.restart(head)
+    else:
+        keys.rows.save(head)
+    return Stepped({"deleted": len(found)}, read_id(found[-1]) if work <= 0 else None)
+
+
+def _stored_id(given: int | str) -> bytes:
+    return TEXT + given.encode() if isinstance(given, str) else number_id(given)
 
 
 def erase_rows(table: ActorTable, command: EraseRows, index: int) -> Result:

@@ -42,6 +42,7 @@ class TaskReport(NamedTuple):
     processes: Mapping[str, int] = {}  # {queue: the number of processes that serve it}
     limit_bytes: int = BEFORE_FORMAT_8.backlog_bytes  # for `open_bytes`
     stores: tuple[StoreStatus, ...] | None = None
+    largest: tuple[tuple[int, str], ...] = ()  # See `space.largest_uses`.
 
 
 def report(state: SharedState, now: int) -> TaskReport:

@@ -72,6 +72,7 @@ def command_lines(group, home, path=()):
         "actors replace": ["till", str(home / "state.json")],
         "actors rows": ["cart", "orders", "--key", "1"],
         "actors signal": ["cart", "approval", "true", "--message-id", "1"],
+        "actors trim": ["cart", "orders", "--key", "1", "--before", "1"],
         "backup": [str(home / "backup")],
         "join": ["--id", "n2"],
         "leave": ["--id", "n2"],

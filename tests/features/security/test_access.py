@@ -72,6 +72,7 @@ HTTP = {
     "POST /accept-path": OPERATE,
     "GET /actor-history": OPERATE,
     "POST /erase-rows": OPERATE,
+    "POST /trim-rows": OPERATE,
     "GET /actor-key": OPERATE,
     "GET /actor-letters": OPERATE,
     **{f"POST /{action}-actor": OPERATE for action in ("retry", "pause", "resume")},

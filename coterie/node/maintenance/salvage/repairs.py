@@ -33,6 +33,7 @@ from coterie.state.durable.repairs import (
     SignalMessage,
     SkipMessage,
     StageRows,
+    TrimRows,
 )
 from coterie.state.durable.signals import SIGNALS
 from coterie.state.durable.table import ActorTable
@@ -94,7 +95,8 @@ class LaterRepairs:
                 return self._missing(REPLIES.letter) + self._missing(PLAIN.letter) > 0 or self._has_lost(command.actor, JOURNALS)
             case RetryActor():
                 return self._has_lost(command.actor, HEADS)
-            case StageRows() | ImportKeys(shelves=dict()):  # `EraseRows` needs no case, since it removes only rows that no key has
+            # `EraseRows` needs no case, since it removes only rows that no key has.
+            case StageRows() | ImportKeys(shelves=dict()) | TrimRows():
                 return self._has_lost(command.actor, HEADS, TIMERS, ROWS, OWNERS, RETIRED, STAGED)
             case ImportKeys():
                 keys = self._actors.keyed.get(command.actor)

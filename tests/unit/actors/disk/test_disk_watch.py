@@ -237,8 +237,10 @@ def test_lock_file_of_lmdb_is_not_in_the_data_directory(tmp_path):
     log.close()
 
 
-@pytest.mark.parametrize(("free", "in_buffer", "level"), [(90, 400, 0), (90, 0, LOW), (49, 400, LOW), (12, 400, FULL)])
-def test_free_pages_of_the_buffer_count_for_half_of_the_logs_reserve(tmp_path, monkeypatch, free, in_buffer, level):
+@pytest.mark.parametrize(
+    ("free", "in_buffer", "level"), [(90, 400, 0), (90, 0, LOW), (51, 99, 0), (49, 99, LOW), (13, 100, 0), (12, 400, FULL)]
+)
+def test_free_pages_of_the_buffer_count_for_the_logs_reserve(tmp_path, monkeypatch, free, in_buffer, level):
     log, buffer = Store(), Store()
     log.path = buffer.path = tmp_path
     buffer.free = in_buffer << 20

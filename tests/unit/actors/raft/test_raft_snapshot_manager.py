@@ -24,7 +24,9 @@ def ignore(*_):
 def managing(log, answer, **core):
     settings = Settings(trailing_entries=10)
     manager = SnapshotManager("n1", log, settings, None, lambda _: answer, ignore, lambda done, call: call(done), Log("coterie.test"), None)
-    manager.core = SimpleNamespace(room=0, log=SimpleNamespace(total_bytes=0), snapshot_sent=ignore, not_installed=ignore, **core)
+    manager.core = SimpleNamespace(
+        room=0, spent=False, log=SimpleNamespace(total_bytes=0), snapshot_sent=ignore, not_installed=ignore, **core
+    )
     return manager
 
 

@@ -1,0 +1,194 @@
+"""Actors leave the reserve of a full disk alone, and an operator can make room."""
+
+import json
+import os
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from coterie import ActorOperator, ClusterActor, DiskFull, InvalidRequest, Rows
+from coterie.actors.management.access import shown_status
+from coterie.testing import LocalCluster
+from coterie.transport.tokens import Role
+from tests.support.processes.commands import clusterctl
+from tests.support.waiting import TIMEOUT, eventually
+
+pytestmark = pytest.mark.ci
+RESERVE = 16 << 20
+TEXT = "x" * 8000
+CALLS: list[object] = []
+
+
+class Meter(ClusterActor[int]):
+    readings = Rows[int, str]()
+    notes = Rows[str, int]()
+
+    def add(self, text: str, count: int = 1) -> None:
+        for _ in range(count):
+            self.readings.append(text)
+
+    def note(self, ids: list[str]) -> None:
+        for each in ids:
+            self.notes.put(each, 1)
+
+    def reading(self, number: int) -> str | None:
+        return self.readings.get(number)
+
+    def begin(self, method: str) -> None:
+        self.timers.set("tick", getattr(Meter, method), args=(TEXT if method in ("add", "tell", "count") else "",), every=0.05)
+
+    def count(self, text: str) -> None:
+        self.state += 1
+
+    def tell(self, text: str) -> None:
+        self.node.actor_named("meter", Meter, key="other").tell(Meter.add, text)
+
+    def ask(self, text: str) -> None:
+        self.node.actor_named("meter", Meter, key="other").ask(Meter.add, TEXT)
+
+    def poll(self) -> None:
+        self.node.step("fetch", str.upper, TEXT * 25)
+        while True:
+            self.node.sleep("rest", 1.1)
+
+    def copy(self, number: int, gate: str) -> str | None:
+        found = self.readings.get(number)
+        CALLS.append(found)
+        eventually(Path(gate).exists)
+        self.readings.append(str(found))
+        return found
+
+
+class Disk:
+    """Reports a chosen amount of free space to the nodes of this process."""
+
+    def __init__(self, monkeypatch):
+        self.free = 1 << 30
+        monkeypatch.setattr(os, "statvfs", lambda path: SimpleNamespace(f_frsize=1, f_blocks=1 << 32, f_bavail=self.free))
+
+
+@pytest.fixture
+def disk(monkeypatch):
+    return Disk(monkeypatch)
+
+
+@pytest.fixture
+def node(disk, tmp_path):
+    with LocalCluster(1, directory=tmp_path, request_timeout=TIMEOUT, disk_reserve=RESERVE, trailing_bytes=1 << 20) as cluster:
+        cluster["n1"].register(Meter, name="meter", each="key", strict=True)
+        yield cluster["n1"]
+
+
+def meter(node, key="ada"):
+    return node.actor_named("meter", Meter, key=key)
+
+
+def refusal(node):
+    try:
+        meter(node, "probe").tell(Meter.count, "")
+    except DiskFull as error:
+        return str(error)
+    return ""
+
+
+def ids(node, name="readings"):
+    return [each["id"] for each in node.actor_operator("meter").rows(name, key="ada", limit=1000)["items"]]
+
+
+@pytest.mark.parametrize("method", ["add", "tell", "ask", "poll"])
+def test_work_that_the_cluster_adds_does_not_pay_for_rows(node, disk, method):
+    def count():
+        return sum(node.actor_operator("meter").rows("readings", key=key, limit=1)["count"] for key in ("ada", "other"))
+
+    if method == "poll":  # Each sleep lets the call leave its process, but frees none of its journal.
+        meter(node, "poller").tell(Meter.poll)
+        eventually(lambda: node.actor_operator("meter").waits()["waits"])
+    meter(node).ask(Meter.begin, "add" if method == "poll" else method)
+    meter(node, "clock").ask(Meter.begin, "count")
+    disk.free = RESERVE // 4 + (1 << 20)
+    eventually(lambda: refusal(node))
+    before = count()
+    ticks = meter(node, "clock").state()
+    eventually(lambda: meter(node, "clock").state() > ticks + 60 or count() > before + 16, within=60)
+    assert count() <= before + 16
+    disk.free = 1 << 30
+    eventually(lambda: count() > before + 16)
+
+
+@pytest.mark.parametrize("free", [RESERVE * 3 // 8, RESERVE // 8], ids=["nearly full", "full"])
+def test_an_operator_finds_and_deletes_the_rows_that_fill_the_disk(node, disk, caplog, free):
+    for _ in range(48):
+        meter(node).ask(Meter.add, "x" * 100_000, 6)
+    disk.free = free
+    eventually(lambda: "The largest data: the rows of the actor 'meter' (27.5 MiB)" in refusal(node))
+    warnings = " ".join(shown_status(node.status(), Role.READ).warnings)
+    assert "the rows of the actor 'meter'" in warnings and "'ada'" not in warnings
+
+    arguments = "actors", "trim", "meter", "readings", "--key", "ada", "--before", "287", "--output", "json"
+    done = clusterctl(*arguments, "--addr", node.ref.addresses()["http"])
+    assert json.loads(done.stdout) == {"deleted": 286}
+    assert ids(node) == [287, 288]
+    assert "trim-rows actor='meter'" in caplog.text and "'ada'" not in caplog.text
+    eventually(lambda: not refusal(node))
+
+
+def test_a_trim_deletes_only_the_rows_between_its_bounds(node, caplog):
+    operator = node.actor_operator("meter")
+    for _ in range(3):
+        meter(node).ask(Meter.add, "a", 900)
+    meter(node).ask(Meter.note, ["ant", "bee", "cat", "dog"])
+    assert meter(node).ask(Meter.reading, 3) == "a"
+    edition = operator.rows("readings", key="ada")["edition"]
+
+    assert operator.trim("readings", key="ada", after=2, before=2700) == {"deleted": 2697}
+    assert operator.trim("readings", key="ada", after=2, before=2700) == {"deleted": 0}
+    assert operator.rows("readings", key="ada")["edition"] != edition
+    assert meter(node).ask(Meter.reading, 3) is None
+    assert operator.trim("readings", key="ada", after=2) == {"deleted": 1}
+    meter(node).ask(Meter.add, "b")
+    assert ids(node) == [1, 2, 2701]
+    assert operator.trim("notes", key="ada", after="ant", before="dog") == {"deleted": 2}
+    assert ids(node, "notes") == ["ant", "dog"]
+    assert "dog" not in caplog.text
+    for name, bounds, error in [("readings", {}, "give after"), ("readings", {"after": "x"}, "numbers"), ("typo", {"after": 0}, "no rows")]:
+        with pytest.raises(InvalidRequest, match=error):
+            operator.trim(name, key="ada", **bounds)
+
+
+def test_a_call_that_has_read_a_trimmed_row_runs_again(node, tmp_path):
+    CALLS.clear()
+    meter(node).ask(Meter.add, "a", 2)
+    reply = meter(node).submit(Meter.copy, 1, str(tmp_path / "gate"))
+    eventually(lambda: CALLS)
+    assert node.actor_operator("meter").trim("readings", key="ada", before=2) == {"deleted": 1}
+    (tmp_path / "gate").touch()
+    assert reply.get() is None
+    assert CALLS == ["a", None]
+    assert ids(node) == [2, 3]
+
+
+def test_an_import_on_a_full_disk_names_the_cause_and_frees_its_rows(node, disk, monkeypatch, tmp_path_factory):
+    for _ in range(4):
+        meter(node).ask(Meter.add, "secret" * 100, 300)
+    operator = node.actor_operator("meter")
+    lines = [line.replace('"ada"', '"bob"').replace("secret", "staged") for line in operator.export_keys()]
+    send = ActorOperator._send
+
+    def fill_the_disk(self, call):
+        answer = send(self, call)
+        disk.free = RESERVE // 2
+        eventually(lambda: refusal(node))
+        return answer
+
+    with monkeypatch.context() as patch, pytest.raises(DiskFull, match="n1"):
+        patch.setattr(ActorOperator, "_send", fill_the_disk)
+        operator.import_keys(lines)
+    disk.free = 1 << 30
+
+    def stored_words():
+        file = tmp_path_factory.mktemp("backup") / "file"
+        assert clusterctl("backup", str(file), "--addr", node.ref.addresses()["http"]).returncode == 0
+        return [word for word in (b"secret", b"staged") if word * 2 in file.read_bytes()]
+
+    eventually(lambda: stored_words() == [b"secret"])
