@@ -1,4 +1,4 @@
-"""The rules that stage the rows of an import, and that trim or erase rows. Pure code.
+"""The rules that stage, trim and erase rows for operators. Pure code.
 
 A staged space has no owner, and no head names it. `ImportKeys` hands it to its key, together with the state and the timers.
 """
