@@ -139,6 +139,7 @@ class Replication:
         emit: Receives events for the application.
         past: Returns the entries of the Raft log up to an index. Needed for a buffer that an older version wrote.
         lacks_room: Returns whether the buffer's disk has less free space than the reserve.
+        any_lacks_room: Returns whether the buffer or the Raft log lacks room.
         refusal: See `ChannelPorts`.
         rule_failed, query_failed: See `state.ports.Ports`.
     """
@@ -163,6 +164,7 @@ class Replication:
         *,
         past: Past = lambda index: (),
         lacks_room: Callable[[], bool] = lambda: False,
+        any_lacks_room: Callable[[], bool] = lambda: False,
         refusal: Callable[[], CoterieError | None] = lambda: None,
         rule_failed: Callable[[str, bool], object] = lambda sign, read_disk: None,
         query_failed: Callable[[str], object] = lambda sign: None,
@@ -172,6 +174,7 @@ class Replication:
         self._node, self._buffer, self._links, self._emit = node, buffer, links, emit
         self._settings = settings = settings or ReplicationSettings()
         self._lacks_room, self._metrics, self._on_crash = lacks_room, metrics or ReplicationMetrics(), on_crash
+        self._any_lacks_room = any_lacks_room
         self._refusal = refusal
         self._rule_failed = rule_failed
         self._query_failed = query_failed
@@ -315,7 +318,7 @@ class Replication:
             limits=self._settings.limits,
         )
         others = Neighbours(
-            lacks_room=self._lacks_room,
+            lacks_room=self._any_lacks_room,
             buffer=self._buffer,
             writer=self.writer,
             propose=self._to_publisher,

@@ -387,6 +387,7 @@ class Components:
             ReplicationSettings.of(config, self.data_path),
             past=lambda last: read_entries(log, log.first_index, last),
             lacks_room=lambda: self.reserve.lacks_room("buffer"),
+            any_lacks_room=lambda: self.reserve.look()[0] > 0,
             refusal=self.refusal,
             rule_failed=self._rule_failed,
             query_failed=lambda sign: self._supervisor.send(DamageSuspected(sign)),

@@ -83,7 +83,7 @@ class Neighbours:
         renew: Only for leaders on other nodes.
         fetch_state: Asks the other nodes for a snapshot. None: there is no way to ask them.
         report: Takes the last applied command, the last one that nobody should wait for, warnings and counters.
-        lacks_room: Returns whether the buffer's disk has less free space than the reserve.
+        lacks_room: Returns whether the buffer or the Raft log lacks room. The pages that a commit frees count for both.
     """
 
     buffer: ReplicationBuffer

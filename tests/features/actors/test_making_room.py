@@ -118,17 +118,26 @@ def test_work_that_the_cluster_adds_does_not_pay_for_rows(node, disk, method):
 
 @pytest.mark.parametrize("free", [RESERVE * 3 // 8, RESERVE // 8], ids=["nearly full", "full"])
 def test_an_operator_finds_and_deletes_the_rows_that_fill_the_disk(node, disk, caplog, free):
+    def names_rows():
+        # The node first makes room by itself, so the rows must fill that too.
+        try:
+            meter(node).tell(Meter.add, "x" * 100_000, 6)
+        except DiskFull as error:
+            warnings = " ".join(shown_status(node.status(), Role.READ).warnings)
+            assert "'ada'" not in warnings
+            return all("The largest data: the rows of the actor 'meter' (" in text for text in (str(error), warnings))
+        return False
+
     for _ in range(48):
         meter(node).ask(Meter.add, "x" * 100_000, 6)
     disk.free = free
-    eventually(lambda: "The largest data: the rows of the actor 'meter' (27.5 MiB)" in refusal(node))
-    warnings = " ".join(shown_status(node.status(), Role.READ).warnings)
-    assert "the rows of the actor 'meter'" in warnings and "'ada'" not in warnings
+    eventually(names_rows)
 
-    arguments = "actors", "trim", "meter", "readings", "--key", "ada", "--before", "287", "--output", "json"
+    last = node.actor_operator("meter").rows("readings", key="ada", limit=1)["last"]
+    arguments = "actors", "trim", "meter", "readings", "--key", "ada", "--before", str(last), "--output", "json"
     done = clusterctl(*arguments, "--addr", node.ref.addresses()["http"])
-    assert json.loads(done.stdout) == {"deleted": 286}
-    assert ids(node) == [287, 288]
+    assert json.loads(done.stdout) == {"deleted": last - 1}
+    assert ids(node)[0] == last
     assert "trim-rows actor='meter'" in caplog.text and "'ada'" not in caplog.text
     eventually(lambda: not refusal(node))
 
