@@ -4,8 +4,9 @@ This is the fourth part of `make chaos-actors`. It needs iproute2.
 Run it as root, with `python -m tests.chaos.approvals [--orders N] [--deploys N] [--seed N]`. Each machine has a network namespace.
 `orders.check` has the rules. A violation ends the run with exit code 1 and keeps the logs.
 
-Three hosts have 1,000 orders that wait, half of them async. A client approves, rejects and cancels them, some early, twice or too late.
-Before each rolling deploy, the campaign kills a worker, a host, or all hosts. Each order must end once, and as the client has decided.
+Three hosts have 1,750 orders, half of them async. A client approves, rejects and cancels them, some early, twice or too late.
+Before each rolling deploy, the campaign kills a worker, a host, or all hosts. 1,000 of the orders wait through all these faults.
+Each order must end once, and as the client has decided.
 """
 
 from __future__ import annotations
@@ -87,7 +88,7 @@ def run(count: int, deploys: int, seed: int, directory: Path, tell: Tell) -> Cou
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.chaos.approvals", description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("--orders", type=int, default=1000)
+    parser.add_argument("--orders", type=int, default=1750)
     parser.add_argument("--deploys", type=int, default=5)
     parser.add_argument("--seed", type=int, default=int(time.time()), help="of the faults")
     parser.add_argument("--unshared", action="store_true", help=argparse.SUPPRESS)

@@ -11,6 +11,7 @@ import logging
 import signal
 import sys
 import threading
+import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any, Final
@@ -42,6 +43,7 @@ class Shop:
         self._directory = directory
         self._count = count
         self._seconds = seconds
+        self._placed_at = 0.0  # By this time, each order has begun its wait.
         self._slots = asyncio.Semaphore(50)
 
     def _address(self, cls: Any, number: int) -> Any:
@@ -76,8 +78,9 @@ class Shop:
         assert answer in answers or (answer == "too_late" and (await self._repeat(order.state)).ends), f"the order {number}: {answer}"
 
     async def decide(self, number: int) -> None:
-        await asyncio.sleep(self._seconds * number / self._count)
-        while number % 5 == 0 and not (self._directory / RELEASED).exists():  # A fifth of the orders waits through all faults.
+        if number % 5 == 0:  # The shop decides about a fifth of the orders during the faults, and about the others after them.
+            await asyncio.sleep(self._seconds * number / self._count)
+        while number % 5 and not (self._directory / RELEASED).exists():
             await asyncio.sleep(LOOK)
         order = self._address(class_of(number), number)
         match fate_of(number):
@@ -90,7 +93,7 @@ class Shop:
             case "rejected":
                 await self._signal(number, False)
             case "approved too late":
-                await asyncio.sleep(TIMEOUT)
+                await asyncio.sleep(self._placed_at + TIMEOUT - time.monotonic())
                 await self._signal(number, True, ("stored", "too_late"))
             case "cancelled":
                 await self._repeat(order.cancel)
@@ -105,6 +108,7 @@ class Shop:
     async def run(self) -> None:
         numbers = range(self._count)
         await asyncio.gather(*map(self.place, numbers))
+        self._placed_at = time.monotonic()
         (self._directory / PLACED).touch()
         await asyncio.gather(*map(self.decide, numbers))
         orders = {number: await self.book(class_of(number), number) for number in numbers}
