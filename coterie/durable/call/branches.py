@@ -9,8 +9,10 @@ import asyncio
 import contextlib
 import sys
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextvars import Context
+from functools import partial
+from types import FunctionType
 from typing import Any, Protocol
 
 from coterie.durable.turns.asks import BranchWork, Inspected, WaitEvent
@@ -41,14 +43,13 @@ class CallBranches:
         self._call = weakref.ref(call)  # The call refers to this object, and both are freed without the garbage collector.
         self._loop = asyncio.get_running_loop()
         self._main = call.main_task
-        # This maps each further task to the task that has created it.
-        self._parents: weakref.WeakKeyDictionary[asyncio.Task[Any], asyncio.Task[Any] | None] = weakref.WeakKeyDictionary()
+        self._tasks: weakref.WeakKeyDictionary[asyncio.Task[Any], None] = weakref.WeakKeyDictionary()  # The further tasks, oldest first.
         self.waiting: set[asyncio.Task[Any]] = set()
         self._remaining: float | None = None  # The seconds that are left of the class's timeout, while that is suspended.
         _Factory.install(self._loop)
 
     def add(self, task: asyncio.Task[Any]) -> None:
-        self._parents[task] = asyncio.current_task(self._loop)
+        self._tasks[task] = None
 
     # -- any thread -------------------------------------------------------------------------------------------------------------
 
@@ -88,32 +89,23 @@ class CallBranches:
 
     def _cancel(self, call: Call) -> None:
         call.is_aborted = True
-        for task in [self._main, *self._find_tasks()]:
-            if task is not None:
-                task.cancel()
+        for task in self._find_tasks():
+            task.cancel()
 
-    def _find_tasks(self) -> dict[asyncio.Task[Any], asyncio.Task[Any] | None]:
-        """Return the further tasks of the call, each with its parent."""
+    def _find_tasks(self) -> list[asyncio.Task[Any]]:
+        """Return the tasks of the call that have not ended, its own task first."""
         # Our factory never replaces asyncio's eager one. That exists from Python 3.12 on, where each task shows its context.
         if sys.version_info >= (3, 12) and not isinstance(self._loop.get_task_factory(), _Factory):
             for task in asyncio.all_tasks(self._loop) - {self._main}:
                 if task.get_context().get(CURRENT_CALL) is self._call():
-                    self._parents.setdefault(task, self._main)
-        return dict(self._parents)
+                    self.add(task)
+        return [task for task in (self._main, *self._tasks) if task is not None and not task.done()]
 
     def find_work(self) -> BranchWork:
         """Return whether some task may continue without the outcome of a wait."""
-        parents = self._find_tasks()
-        others = [task for task in (self._main, *parents) if task is not None and not task.done() and task not in self.waiting]
-        work = dict.fromkeys(others, BranchWork.SOME)
-        # After the error of one task, `gather` returns although it still follows the others. So an ended task makes its parent doubtful.
-        doubtful = {parent for task, parent in parents.items() if task.done()}
-        for task, parent in parents.items():
-            if parent in work and not task.done() and (callbacks := _callbacks_of(task)):
-                # A task group follows its tasks while the body of its block still runs.
-                is_grouped = all(isinstance(getattr(each, "__self__", None), asyncio.TaskGroup) for each in callbacks)
-                work[parent] = min(work[parent], BranchWork.MAYBE if is_grouped or parent in doubtful else BranchWork.NONE)
-        return max(work.values(), default=BranchWork.NONE)
+        tasks = self._find_tasks()
+        idle = self.waiting | _awaiting(tasks)
+        return BranchWork.NONE if idle.issuperset(tasks) else BranchWork.SOME
 
 
 class _Factory(TaskFactory):
@@ -147,9 +139,39 @@ class _Collector(list[object]):
         """Exists only because a callback must be callable."""
 
 
-def _callbacks_of(task: asyncio.Task[Any]) -> list[object]:
-    """Return the callbacks of a task. Code that awaits the task has added one."""
+def _awaiting(tasks: list[asyncio.Task[Any]]) -> set[asyncio.Task[Any]]:
+    """Return the tasks that are suspended until one of these tasks ends.
+
+    A task that awaits a future is the owner of one of its callbacks. `gather`, `wait` and a task group put a future of their own between
+    the two, which their callback refers to. A callback alone proves nothing, since nobody may await that future yet.
+    """
+    found = set()
+    unvisited: list[asyncio.Future[Any]] = list(tasks)
+    seen = set(unvisited)
+    while unvisited:
+        for callback in _callbacks_of(unvisited.pop()):
+            if isinstance(owner := getattr(callback, "__self__", None), asyncio.Task):
+                found.add(owner)
+                continue
+            futures = {each for each in _referred_to_by(callback) if isinstance(each, asyncio.Future)} - seen
+            seen |= futures
+            unvisited += [each for each in futures if not isinstance(each, asyncio.Task)]
+    return found
+
+
+def _referred_to_by(callback: object) -> Iterator[object]:
+    if isinstance(callback, partial):
+        yield from callback.args
+    elif isinstance(group := getattr(callback, "__self__", None), asyncio.TaskGroup):
+        yield from vars(group).values()
+    elif isinstance(callback, FunctionType):
+        for cell in callback.__closure__ or ():
+            with contextlib.suppress(ValueError):  # The cell is empty.
+                yield cell.cell_contents
+
+
+def _callbacks_of(future: asyncio.Future[Any]) -> list[object]:
     # asyncio has no method that lists them. But `remove_done_callback` compares its argument with each, and removes only equal ones.
     collector = _Collector()
-    task.remove_done_callback(collector)
+    future.remove_done_callback(collector)
     return collector

@@ -132,6 +132,7 @@ class ActorCall:
         self.branches: CallBranches | None = None  # The tasks of the call. It is set only for a coroutine of a strict class.
         self._thread = threading.get_ident()
         self.waited = 0  # The milliseconds from the time of the message until the end of the call's latest sleep or `wait_for`.
+        self.open_names: set[tuple[str, str]] = set()  # The kinds and names of the node waits in which a coroutine's tasks are.
         self.signals: set[str] = set()  # The names of the signals that the method has got.
         self.deletes = False
         self.rows: CallRows | None = None  # The call's access to rows. It is set only for a key whose class declares rows.

@@ -22,7 +22,7 @@ from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.durations import Duration, seconds
 from coterie.durable.call.awaiting import Awaiting
 from coterie.durable.call.call import ActorCall, InsideStep, Keeper, WaitControls, current_call, hide_from_method, open_call
-from coterie.durable.call.node_waits import NodeWaitRun, to_milliseconds
+from coterie.durable.call.node_waits import NodeWaitRun
 from coterie.durable.call.steps import StepRun, WaitLimits
 from coterie.durable.encoding.digests import meaning_of
 from coterie.durable.encoding.methods import read_call
@@ -66,11 +66,11 @@ class _Node:
         self._limits = WaitLimits()
 
     def using(self, *, give_up_after: Duration | None = None, attempts: int | None = None) -> Self:
-        """Return this node with limits for its steps and its addresses' asks.
+        """Return this node with limits for its waits and its addresses' asks.
 
         Args:
-            give_up_after: So long after a step or an ask has first begun, it raises `GaveUp`. Until then, its unexpected errors are
-                hidden, and it is retried. The class needs `strict=True` or `finish=True`.
+            give_up_after: So long after a wait has first begun, it raises `GaveUp`. Until then, the unexpected errors of a step or an ask
+                are hidden, and it is retried. The class needs `strict=True` or `finish=True`.
             attempts: A step raises `GaveUp` at its unexpected error with this number. A try that a crash has cut off doesn't count.
                 It doesn't apply to asks. The class needs `strict=True`.
         """
@@ -126,16 +126,17 @@ class _Node:
             raise InvalidRequest(f"the step {name!r:.80} has got a {type(given).__name__}; pass a function, and then its arguments")
         return StepRun(self._keeper, call, name, partial(function, *args, **kwargs), hint, self._limits)
 
-    def _sleep(self, name: str, duration: Duration) -> NodeWaitRun:
+    def _sleep(self, name: str, duration: Duration | datetime) -> NodeWaitRun:
         call = self._call_with_message("self.node.sleep")
-        milliseconds = to_milliseconds(f"the sleep {check_name('the name of a sleep', name)!r}", duration)
-        return NodeWaitRun(self._keeper, call, EventKind.SLEEP, name, milliseconds=milliseconds)
+        check_name("the name of a sleep", name)
+        return NodeWaitRun(self._keeper, call, EventKind.SLEEP, name, time=duration, give_up_after=self._limits.give_up_after)
 
-    def _wait_for(self, name: str, hint: object, timeout: Duration | None) -> NodeWaitRun:
+    def _wait_for(self, name: str, hint: object, timeout: Duration | datetime | None) -> NodeWaitRun:
         call = self._call_with_message("self.node.wait_for")
         values = values_of(check_signal_name(name), hint)
-        milliseconds = None if timeout is None else to_milliseconds(f"the wait_for {name!r}", timeout)
-        return NodeWaitRun(self._keeper, call, EventKind.WAIT_FOR, name, milliseconds=milliseconds, values=values)
+        return NodeWaitRun(
+            self._keeper, call, EventKind.WAIT_FOR, name, time=timeout, values=values, give_up_after=self._limits.give_up_after
+        )
 
     def now(self) -> datetime:
         """Return when the current message has reached the cluster, in UTC.
@@ -242,14 +243,14 @@ class ActorNode(_Node):
         result: T = self._step(returns, name, function, args, kwargs).run()
         return result
 
-    def sleep(self, name: str, duration: Duration) -> None:
+    def sleep(self, name: str, duration: Duration | datetime) -> None:
         """Wait for a time that survives crashes and deploys. It needs `strict=True`.
 
         A key's call leaves its process meanwhile, and then runs again from its first line.
 
         Args:
             name: Identifies the sleep in its message. A loop may use it again.
-            duration: Such as "3d". It counts from the first beginning. A negative `timedelta` ends the sleep at once.
+            duration: Such as "3d" or a `timedelta`, which counts from the first beginning. A `datetime` with a time zone is the end itself.
 
         Raises:
             CallCancelled, TooManyWaits: See `ActorAddress.cancel`, and the limit of waits.
@@ -259,11 +260,11 @@ class ActorNode(_Node):
     @overload
     def wait_for(self, name: str, returns: type[T], *, timeout: None) -> T: ...
     @overload
-    def wait_for(self, name: str, returns: type[T], *, timeout: Duration | None) -> T | None: ...
+    def wait_for(self, name: str, returns: type[T], *, timeout: Duration | datetime | None) -> T | None: ...
     @overload
-    def wait_for(self, name: str, returns: object, *, timeout: Duration | None) -> Any: ...
+    def wait_for(self, name: str, returns: object, *, timeout: Duration | datetime | None) -> Any: ...
 
-    def wait_for(self, name: str, returns: object, *, timeout: Duration | None) -> Any:
+    def wait_for(self, name: str, returns: object, *, timeout: Duration | datetime | None) -> Any:
         """Return the value of a signal, or None after the timeout. It waits like `sleep`.
 
         The signal may have come earlier. The first value that fits counts, and the others before it are dropped and reported.
@@ -271,7 +272,7 @@ class ActorNode(_Node):
         Args:
             name: The name that `ActorAddress.signal` gets. After a timeout, the call may wait for it again.
             returns: The type of the value.
-            timeout: Such as "3d". None waits for ever.
+            timeout: A duration or a `datetime`, as in `sleep`. None waits for ever.
 
         Raises:
             InvalidRequest: The call has already got this signal, or another branch waits for it.
@@ -324,18 +325,18 @@ class AsyncActorNode(_Node):
         result: T = await self._step(returns, name, function, args, kwargs).arun()
         return result
 
-    async def sleep(self, name: str, duration: Duration) -> None:
+    async def sleep(self, name: str, duration: Duration | datetime) -> None:
         """See `ActorNode.sleep`."""
         await self._sleep(name, duration).arun()
 
     @overload
     async def wait_for(self, name: str, returns: type[T], *, timeout: None) -> T: ...
     @overload
-    async def wait_for(self, name: str, returns: type[T], *, timeout: Duration | None) -> T | None: ...
+    async def wait_for(self, name: str, returns: type[T], *, timeout: Duration | datetime | None) -> T | None: ...
     @overload
-    async def wait_for(self, name: str, returns: object, *, timeout: Duration | None) -> Any: ...
+    async def wait_for(self, name: str, returns: object, *, timeout: Duration | datetime | None) -> Any: ...
 
-    async def wait_for(self, name: str, returns: object, *, timeout: Duration | None) -> Any:
+    async def wait_for(self, name: str, returns: object, *, timeout: Duration | datetime | None) -> Any:
         """See `ActorNode.wait_for`."""
         return await self._wait_for(name, returns, timeout).arun()
 

@@ -7,13 +7,13 @@ wait, which takes over the due time.
 from __future__ import annotations
 
 import math
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Any, Final
 
 from coterie.actors.errors import InvalidRequest, UndecodablePayload
 from coterie.actors.runtime.durations import LONGEST, Duration, seconds
 from coterie.durable.call.awaiting import Awaiting
-from coterie.durable.call.call import ActorCall, Keeper, WaitControls, hide_from_method
+from coterie.durable.call.call import LEAD_PASSES, ActorCall, Keeper, WaitControls, hide_from_method
 from coterie.durable.encoding.codec import Classes
 from coterie.durable.encoding.replies import warn_of_unknown_fields
 from coterie.durable.turns.asks import NodeWaitStart, SignalUsed
@@ -23,13 +23,16 @@ from coterie.state.durable.commands import DROPPED, SIGNALLED, EventKind, NodeWa
 _AGAIN: Final = object()
 
 
-def to_milliseconds(what: str, value: Duration) -> int:
-    """Convert the time of a wait. Raises InvalidRequest."""
-    # A deadline minus `self.node.now()` is negative once the deadline has passed, and such a wait ends at once.
-    if isinstance(value, timedelta) and value < timedelta(0):
+def _to_milliseconds(what: str, value: Duration | datetime | None) -> int:
+    """Convert a duration, or a moment to its Unix time. Raises InvalidRequest."""
+    if isinstance(value, timedelta) and value < timedelta(0):  # The rest of a time that has already passed is negative.
         return 0
     try:
-        if (found := seconds(value)) > LONGEST:
+        if isinstance(value, datetime):
+            if value.utcoffset() is None:
+                raise ValueError("give a datetime with a time zone")
+            found = value.timestamp()
+        elif (found := seconds(value)) > LONGEST:
             raise ValueError("give a time of up to 30 years")
     except ValueError as error:
         raise InvalidRequest(f"{what} has the time {value!r:.80}: {error}") from None
@@ -41,11 +44,12 @@ class NodeWaitRun:
     """One use of such a wait. Its result is a signal's value, an answer, or None.
 
     Args:
+        time: The duration or the end of a sleep or a `wait_for`.
         values: The types of the signal, for a `wait_for`.
-        give_up_after: In seconds, for a signal or a cancel that the node keeps refusing.
+        give_up_after: In seconds.
 
     Raises:
-        InvalidRequest: The call has already got this signal.
+        InvalidRequest: The time is not valid, or the call has already got this signal.
     """
 
     def __init__(
@@ -55,7 +59,7 @@ class NodeWaitRun:
         kind: EventKind,
         name: str,
         *,
-        milliseconds: int | None = None,
+        time: Duration | datetime | None = None,
         values: Classes | None = None,
         target: Target | None = None,
         give_up_after: float | None = None,
@@ -64,6 +68,11 @@ class NodeWaitRun:
         self._call = call
         self._values = values
         self._give_up_after = give_up_after
+        milliseconds = None if time is None and kind is not EventKind.SLEEP else _to_milliseconds(f"the {kind.value} {name!r}", time)
+        self._due_after: int | None = None
+        if isinstance(time, datetime) and milliseconds is not None:
+            self._due_after = milliseconds - keeper.time_of_call()
+            milliseconds = None
         self._wanted = NodeWait(b"", "", 0, kind, name, milliseconds, target=target)
         self._problem = ""  # Why the latest value has been dropped.
         if kind is EventKind.WAIT_FOR:
@@ -85,6 +94,7 @@ class NodeWaitRun:
     def _new_wait(self) -> NodeWaitStart:
         wait = NodeWaitStart(self._wanted, self._problem)
         wait.give_up_after = self._give_up_after
+        wait.due_after = self._due_after
         return wait
 
     def run(self) -> Any:
@@ -99,12 +109,19 @@ class NodeWaitRun:
     async def arun(self) -> Any:
         import asyncio
 
+        names = self._call.open_names
+        name = self._wanted.kind.value, self._wanted.name
+        # The method may have just cancelled a task that waits under this name. That task needs some passes of the loop to leave its wait.
+        for _ in range(LEAD_PASSES if self._wanted.target is None else 0):
+            if name in names:
+                await asyncio.sleep(0)
         result = _AGAIN
         while result is _AGAIN:
             wait = self._new_wait()
             await self._call.before_wait(self._keeper.is_strict)
             arrival = self._call.arrival_of(wait)
             awaiting = Awaiting(self._keeper, self._call, wait)
+            names.add(name)
             try:
                 await arrival()
                 if wait.is_timed and not self._call.is_open:  # The loser of a race has outlived its call, and has had no effect.
@@ -117,6 +134,7 @@ class NodeWaitRun:
                 raise
             finally:
                 awaiting.end()
+                names.discard(name)
         return result
 
     def _result_of(self, wait: NodeWaitStart, controls: WaitControls) -> object:

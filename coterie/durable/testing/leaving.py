@@ -5,9 +5,7 @@ The pacer alone decides when a call leaves. Its runner then drops the turn, as a
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
-from types import CoroutineType
 from typing import NamedTuple
 
 from coterie.durable.turns.key_turn import KeyTurn
@@ -47,14 +45,3 @@ class LocalKeyTurn(LocalTurn, KeyTurn):
 
 class LocalNamedTurn(LocalTurn, NamedTurn):
     pass
-
-
-def seems_to_await_tasks(coroutine: object) -> bool:
-    """Return whether a coroutine is in `gather`, `wait` or a task group's exit."""
-    names: tuple[str, ...] = ()
-    while isinstance(coroutine, CoroutineType):
-        if coroutine.cr_code in (asyncio.TaskGroup.__aexit__.__code__, asyncio.wait.__code__):
-            return True
-        names = coroutine.cr_code.co_names
-        coroutine = coroutine.cr_await
-    return "gather" in names  # `gather` is no coroutine, so only the code of the innermost coroutine shows it.

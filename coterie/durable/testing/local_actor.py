@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import builtins
+import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from contextvars import Context, ContextVar, Token, copy_context
@@ -204,18 +205,26 @@ class LocalActor(Generic[S]):
         end = self._node.after(seconds(duration))
         deadline = self._try_to_catch_up()
         while True:
-            stop = min(end, deadline or end)
+            returns_at = self._returns_at
+            stop = int(min(end, deadline or end, returns_at))
             for _, timer in self._node.advance_to(stop):
                 self._unhandled += bool(timer)
                 # A timer's message queues behind a stuck message. But the end of a wait may let another branch of that message continue.
                 if (deadline is None or not timer) and (deadline := self._try_to_catch_up()) is not None:
                     break
+                if self._returns_at != returns_at:
+                    break
             else:
-                if deadline != stop:
+                if stop not in (deadline, returns_at):
                     break
                 deadline = self._try_to_catch_up()
         if deadline is not None and self._runner.stuck is not None:
             raise self._runner.stuck
+
+    @property
+    def _returns_at(self) -> float:
+        """When a call that has left must run again even without an outcome."""
+        return self._node.away.get(self._party, math.inf)
 
     def _try_to_catch_up(self) -> int | None:
         """Handle all messages. Returns when the first one gives up, if it is stuck."""

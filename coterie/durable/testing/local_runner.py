@@ -31,7 +31,7 @@ from coterie.durable.definition import ActorClass
 from coterie.durable.encoding.failures import reply_for
 from coterie.durable.encoding.outputs import Sent, outputs_of
 from coterie.durable.running.instance import Instance, Work
-from coterie.durable.testing.leaving import Absence, LocalKeyTurn, LocalNamedTurn, seems_to_await_tasks
+from coterie.durable.testing.leaving import Absence, LocalKeyTurn, LocalNamedTurn
 from coterie.durable.testing.local_node import NAME, RULES, LocalNode, without_margin
 from coterie.durable.testing.pacer import MAX_ATTEMPTS, Pacer
 from coterie.durable.turns.asks import Answers, Asked, AttemptEnded, Beginning, BranchWork, NodeWaitStart, StepResult
@@ -96,7 +96,6 @@ class LocalRunner:
         self._callbacks: deque[Callable[[], object]] = deque()
         self._lock = threading.RLock()  # The lock is needed because a call may run steps in several threads.
         self._task: asyncio.Task[object] | None = None  # This field holds the asyncio task of a coroutine's call while that call runs.
-        self._coroutine: object = None  # That task awaits this coroutine.
         self._waking: asyncio.Task[None] | None = None
         self._began = 0.0  # The latest call began at this time of `time.monotonic`, in seconds.
         # A replay may hold an outcome back for up to `ORDER_WAIT` seconds to keep the earlier order. In a test, such a pause is cut to this
@@ -188,10 +187,9 @@ class LocalRunner:
     async def _acall(self, instance: Instance, work: Work) -> object:
         self._task = asyncio.current_task()
         try:
-            call = self._coroutine = instance.acall(work, partial(self._check_attempt, work))
-            return await call
+            return await instance.acall(work, partial(self._check_attempt, work))
         finally:
-            self._task = self._coroutine = None
+            self._task = None
             self._plan_wake()
 
     def begin_wait(self, call: ActorCall, wait: Beginning) -> WaitControls:
@@ -389,8 +387,7 @@ class LocalRunner:
         waits = self._strict_waits
         assert waits is not None
         if isinstance(waits.branches, CallBranches):
-            work = waits.branches.find_work()
-            return BranchWork.SOME if work is BranchWork.MAYBE and not seems_to_await_tasks(self._coroutine) else work
+            return waits.branches.find_work()
         is_alone = waits.blocks and not any(each.start.is_aside for each in waits.unfinished)
         return BranchWork.NONE if is_alone else BranchWork.MAYBE
 

@@ -324,6 +324,7 @@ class NodeWaitStart(StepStart):
     Attributes:
         problem: Why the call has dropped the value of the wait that this one continues, unless that has been reported.
         origin: The time of its message, in Unix milliseconds.
+        due_after: The milliseconds from `origin` until its due time, if the method has given a moment.
         ended_after: The milliseconds from `origin` until a sleep or a `wait_for` has ended.
         was_used: Whether an earlier attempt has gone on with its value.
     """
@@ -335,6 +336,7 @@ class NodeWaitStart(StepStart):
         self.wanted = wanted
         self.problem = problem
         self.origin = 0
+        self.due_after: int | None = None
         self.ended_after = 0
         self.was_used = False
 
@@ -356,6 +358,12 @@ class NodeWaitStart(StepStart):
     @property
     def stored_form(self) -> NodeWait:
         return self.wanted._replace(id=self.step.id, topic=self.step.topic, seq=self.step.seq)
+
+    def start_from(self, origin: int) -> None:
+        """Take the time of its message. Only a test's clock differs from the node's."""
+        self.origin = origin
+        if self.due_after is not None:
+            self.wanted = self.wanted._replace(at=max(1, origin + self.due_after))
 
     def note_end(self, outcome: Output) -> None:
         """Take the time of its end from its outcome, or from its mark."""

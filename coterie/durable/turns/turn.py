@@ -740,7 +740,7 @@ class Turn:
             if not (self._around.strict or self.is_strict):
                 raise self._lacks_strict(wait.wanted.kind.value)
             assert self.current is not None
-            wait.origin = time_of(self.current)
+            wait.start_from(time_of(self.current))
         elif wait.give_up_after is not None or isinstance(wait, Guard):
             self._check_marks("refuse_cancel" if isinstance(wait, Guard) else "give_up_after", has_message)
         self._waits = self._waits or self._new_waits(self.current if has_message else None, wait.blocks)
@@ -954,7 +954,7 @@ class Turn:
         # The text may quote the value, and a finding outlasts the values of its record.
         if _DROPPED_SIGNAL not in self._reports.findings:
             self._reports.findings += (_DROPPED_SIGNAL,)
-        self._around.alert(f"has dropped {text}; send a value of the type that its wait_for names", self.key)
+        self._around.alert(f"has dropped {text}", self.key)
 
     def explain_timeout(self, asked: Asked, then: Callable[[BaseException | None], object]) -> None:
         """Read the error for an ask whose callee waits. `then` gets None if it doesn't."""

@@ -342,6 +342,7 @@ class NodeWait(NamedTuple):
     milliseconds: Annotated[int, Meta(ge=0, le=1 << 50)] | None = None  # The duration or the timeout. None means for ever.
     dropped: Ticket = b""  # The id of the `wait_for` that this one continues, because the value of that one did not fit.
     target: Target | None = None
+    at: Number = 0  # The due time in Unix milliseconds, in place of `milliseconds`.
 
 
 class PathEvent(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):

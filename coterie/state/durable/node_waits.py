@@ -142,7 +142,7 @@ class NodeWaits(dict[str, Table[OpenWait]]):
         if first is not None:
             since, due = round(first.since * 1000), due_of(first)
         else:
-            since, due = now, 0 if wait.milliseconds is None else max(1, now + wait.milliseconds)
+            since, due = now, wait.at if wait.milliseconds is None else max(1, now + wait.milliseconds)
         entry = Entry(wait.id, number_key(due), wait.kind.encode(), label=wait.name, since=since / 1000)
         opened = OpenWait(party.key, wait.topic, wait.seq, wait.id, wait.kind, wait.name, since, due, wait.target)
         if self[party.actor].get(opened.row) is not None or not self._journals.begin_wait(party, wait.topic, wait.seq, entry):

@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from coterie import CallCancelled, DeadlineExceeded, InvalidRequest, PayloadTooLarge, TooManyWaits
+from coterie import CallCancelled, DeadlineExceeded, GaveUp, InvalidRequest, PayloadTooLarge, TooManyWaits
 from coterie.durable.turns.strict import waits as strict_waits
 from coterie.testing import LocalCluster
 from tests.support.waiting import TIMEOUT, eventually
@@ -257,7 +257,7 @@ def test_a_race_between_two_attempts_goes_to_the_earlier_outcome(aworld):
     assert reply.get() == "['right']"
 
 
-@pytest.mark.parametrize("worker", ["a task", "the method", "the method after a failed gather"])
+@pytest.mark.parametrize("worker", ["a task", "the method", "after a failed gather", "beside a callback", "before a gather", "in a group"])
 def test_a_coroutine_stays_while_a_branch_works_outside_its_waits(aworld, worker):
     async def work(call):
         await asyncio.sleep(0.5)
@@ -270,18 +270,66 @@ def test_a_coroutine_stays_while_a_branch_works_outside_its_waits(aworld, worker
         if worker == "a task":
             task = asyncio.create_task(work(call))
             return await call.wait_for("go") and not await task
+        if worker == "in a group":
+            async with asyncio.TaskGroup() as group:
+                waiting = group.create_task(call.wait_for("go"))
+                await work(call)
+            return waiting.result()
         waiting = asyncio.create_task(call.wait_for("go"))
+        if worker == "beside a callback":
+            waiting.add_done_callback(set().discard)
         with contextlib.suppress(LookupError):
-            await asyncio.gather(waiting, fail()) if "gather" in worker else None
+            await asyncio.gather(waiting, fail()) if worker == "after a failed gather" else None
+        later = asyncio.gather(waiting) if worker == "before a gather" else waiting
         await work(call)
-        return await waiting
+        await later
+        return waiting.result()
 
     aworld.start(story)
     reply = aworld.submit()
     eventually(lambda: aworld.done == ["request"])
     assert aworld.runs["ada"] == 1
+    aworld.wait_until_left()
     aworld.address().signal("go", True)
     assert reply.get() == "True"
+
+
+def test_a_call_waits_again_for_a_name_whose_task_it_has_just_cancelled(aworld):
+    async def story(call):
+        approval = asyncio.create_task(call.wait_for("approval"))
+        await asyncio.wait([approval, asyncio.create_task(call.sleep("patience", 0))], return_when=asyncio.FIRST_COMPLETED)
+        approval.cancel()
+        return await call.wait_for("approval")
+
+    aworld.start(story)
+    reply = aworld.submit()
+    aworld.wait_until_left()
+    aworld.address().signal("approval", True)
+    assert reply.get() == "True"
+
+
+def test_a_wait_ends_at_a_given_moment_however_late_it_begins(world):
+    async def story(call):
+        await call.wait_for("start")
+        await call.sleep("past", moment - timedelta(days=2))
+        await call.wait_for("go", timeout=moment)
+
+    moment = datetime.now(UTC).replace(microsecond=0) + timedelta(days=1)
+    world.start(story)
+    address = world.send()
+    world.wait_until_left()
+    address.signal("start", True)
+    (wait,) = eventually(lambda: [each for each in address.waiting_for() if each.name == "go"])
+    assert wait.until == moment
+
+
+def test_give_up_after_limits_a_wait_for(world):
+    async def story(call):
+        await result_of(call.node.using(give_up_after=1.5).wait_for("go", bool, timeout=None))
+
+    world.start(story)
+    with pytest.raises(GaveUp, match="the wait_for 'go' has not succeeded within its give_up_after"):
+        world.submit().get()
 
 
 def test_the_limit_of_waits_is_a_deliberate_error_that_leaves_room_for_the_undo(world, monkeypatch):

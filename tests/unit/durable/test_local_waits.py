@@ -465,3 +465,23 @@ def test_an_actor_that_is_alone_cannot_signal():
 
     with LocalActor(Manager, strict=True) as manager, pytest.raises(InvalidRequest, match="use LocalActors"):
         manager.ask(Manager.approve)
+
+
+def test_a_wait_ends_at_its_moment_or_gives_up_by_the_clock_of_the_test(story):
+    async def order(self):
+        began = self.node.now()
+        await result_of(self.node.sleep("first", "1h"))
+        await result_of(self.node.sleep("until", began + timedelta(hours=3)))
+        await self.step(f"after {self.node.now() - began}")
+        with contextlib.suppress(GaveUp):
+            await result_of(self.node.using(give_up_after="1h").wait_for("go", bool, timeout=None))
+        await self.step("gave up")
+
+    helper = story.start(order)
+    story.place()
+    helper.advance("179m")
+    assert story.done == []
+    helper.advance("60m")
+    assert story.done == ["after 3:00:00"]
+    helper.advance("2m")
+    assert story.done == ["after 3:00:00", "gave up"]

@@ -20,8 +20,8 @@ ASK_PATIENCE: Final = 0.25  # A call waits so many seconds for an answer before 
 LONGEST_CHECK: Final = 5.0  # A call that stays checks again after at most so many seconds.
 # A call stays for a wait that ends within so many seconds, while its process has room. Each return would replay all earlier waits.
 SHORT: Final = 1.0
-# A coroutine whose waits keep failing stays for so many seconds, since leaving restarts its timers. So does a call whose branches may
-# still work, while its process has room.
+# A coroutine whose waits keep failing stays for so many seconds, since leaving restarts its timers. So does a plain method whose other
+# threads wait, while its process has room.
 STAY: Final = 30.0
 
 
