@@ -150,7 +150,9 @@ def _awaiting(tasks: list[asyncio.Task[Any]]) -> set[asyncio.Task[Any]]:
     seen = set(unvisited)
     while unvisited:
         for callback in _callbacks_of(unvisited.pop()):
-            if isinstance(owner := getattr(callback, "__self__", None), asyncio.Task):
+            # The callback that wakes a task is none of its public methods, such as `cancel`.
+            owner = getattr(callback, "__self__", None)
+            if isinstance(owner, asyncio.Task) and not hasattr(owner, getattr(callback, "__name__", "")):
                 found.add(owner)
                 continue
             futures = {each for each in _referred_to_by(callback) if isinstance(each, asyncio.Future)} - seen
@@ -160,6 +162,9 @@ def _awaiting(tasks: list[asyncio.Task[Any]]) -> set[asyncio.Task[Any]]:
 
 
 def _referred_to_by(callback: object) -> Iterator[object]:
+    """Yield what a callback of asyncio refers to. Other callbacks explain nothing."""
+    if not str(getattr(getattr(callback, "func", callback), "__module__", "")).startswith("asyncio."):
+        return
     if isinstance(callback, partial):
         yield from callback.args
     elif isinstance(group := getattr(callback, "__self__", None), asyncio.TaskGroup):

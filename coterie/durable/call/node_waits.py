@@ -7,7 +7,7 @@ wait, which takes over the due time.
 from __future__ import annotations
 
 import math
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
 from coterie.actors.errors import InvalidRequest, UndecodablePayload
@@ -95,6 +95,8 @@ class NodeWaitRun:
         wait = NodeWaitStart(self._wanted, self._problem)
         wait.give_up_after = self._give_up_after
         wait.due_after = self._due_after
+        if self._due_after is not None:
+            wait.seconds_left = (self._keeper.time_of_call() + self._due_after) / 1000 - datetime.now(UTC).timestamp()
         return wait
 
     def run(self) -> Any:

@@ -325,6 +325,7 @@ class NodeWaitStart(StepStart):
         problem: Why the call has dropped the value of the wait that this one continues, unless that has been reported.
         origin: The time of its message, in Unix milliseconds.
         due_after: The milliseconds from `origin` until its due time, if the method has given a moment.
+        seconds_left: Roughly how far that moment is from the present.
         ended_after: The milliseconds from `origin` until a sleep or a `wait_for` has ended.
         was_used: Whether an earlier attempt has gone on with its value.
     """
@@ -337,6 +338,7 @@ class NodeWaitStart(StepStart):
         self.problem = problem
         self.origin = 0
         self.due_after: int | None = None
+        self.seconds_left = math.inf
         self.ended_after = 0
         self.was_used = False
 

@@ -328,6 +328,8 @@ class Journals(dict[str, JournalRows]):
         is_too_late = any(map(_is_failure, entries))
         path = paths.read_path(entries, now, not is_too_late and any(each.id == REQUEST_ID for each in entries), is_too_late)
         recorded = [_recorded(journal, each) for each in entries if mark_of(each) is not MarkKind.PATH or each.id == paths.FIRST_ID]
+        # A wait that has taken over after a dropped value has begun later in the path than its entry says.
+        path.ages.update((each.id, max(0.0, now - each.since)) for each in entries if each.id in path.ages and kind_of_wait(each))
         kept = self._asks.kept[party.actor]
         room = MAX_OUTCOME_BYTES
         for each in recorded:

@@ -10,7 +10,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from coterie import CallCancelled, DeadlineExceeded, GaveUp, InvalidRequest, PayloadTooLarge, TooManyWaits
-from coterie.durable.turns.strict import waits as strict_waits
+from coterie.durable.turns.strict import allowance
 from coterie.testing import LocalCluster
 from tests.support.waiting import TIMEOUT, eventually
 from tests.support.waiting_calls import World, order, result_of
@@ -278,10 +278,12 @@ def test_a_coroutine_stays_while_a_branch_works_outside_its_waits(aworld, worker
         waiting = asyncio.create_task(call.wait_for("go"))
         if worker == "beside a callback":
             waiting.add_done_callback(set().discard)
+            waiting.add_done_callback(asyncio.current_task().cancel)
         with contextlib.suppress(LookupError):
             await asyncio.gather(waiting, fail()) if worker == "after a failed gather" else None
         later = asyncio.gather(waiting) if worker == "before a gather" else waiting
         await work(call)
+        waiting.remove_done_callback(asyncio.current_task().cancel)
         await later
         return waiting.result()
 
@@ -333,7 +335,7 @@ def test_give_up_after_limits_a_wait_for(world):
 
 
 def test_the_limit_of_waits_is_a_deliberate_error_that_leaves_room_for_the_undo(world, monkeypatch):
-    monkeypatch.setattr(strict_waits, "MAX_ASKS", 10)
+    monkeypatch.setattr(allowance, "MAX_ASKS", 10)
 
     async def story(call):
         polls = undone = 0
@@ -353,6 +355,32 @@ def test_the_limit_of_waits_is_a_deliberate_error_that_leaves_room_for_the_undo(
     world.wait_until_left()
     world.address().signal("go", True)
     assert reply.get() == "(10, 99)"
+
+
+@pytest.mark.parametrize("way", ["gather", "group"])
+def test_branches_beyond_the_limit_leave_room_for_an_undo_that_no_cancel_stops(aworld, monkeypatch, way):
+    monkeypatch.setattr(allowance, "MAX_ASKS", 200)
+
+    async def story(call):
+        sleeps = [call.sleep(str(number), "1d") for number in range(350)]
+        try:
+            if way == "gather":
+                await asyncio.gather(*sleeps)
+            async with asyncio.TaskGroup() as group:
+                for each in sleeps:
+                    group.create_task(each)
+        except* TooManyWaits:
+            await call.step("refund")
+            await call.wait_for("go")
+            await call.step("apologize")
+
+    aworld.start(story)
+    reply = aworld.submit()
+    eventually(lambda: aworld.done == ["refund"])
+    aworld.wait_until_left()
+    assert aworld.address().cancel() == "too_late"
+    aworld.address().signal("go", True)
+    assert (reply.get(), aworld.done) == ("None", ["refund", "apologize"])
 
 
 def test_signals_beyond_their_limits_are_refused(aworld):

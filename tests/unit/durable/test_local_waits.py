@@ -485,3 +485,19 @@ def test_a_wait_ends_at_its_moment_or_gives_up_by_the_clock_of_the_test(story):
     assert story.done == ["after 3:00:00"]
     helper.advance("2m")
     assert story.done == ["after 3:00:00", "gave up"]
+
+
+def test_a_dropped_value_does_not_restart_give_up_after(story):
+    async def order(self):
+        with contextlib.suppress(GaveUp):
+            await result_of(self.node.using(give_up_after="3h").wait_for("go", bool, timeout=None))
+        await self.step("gave up")
+
+    helper = story.start(order)
+    story.place()
+    for _ in range(2):
+        helper.advance("1h")
+        with pytest.raises(UndecodablePayload):
+            story.signal("go", "perhaps")
+    helper.advance("61m")
+    assert story.done == ["gave up"]

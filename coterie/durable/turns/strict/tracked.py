@@ -61,6 +61,7 @@ class Tracked:
         self.owes_timeout: BaseException | None = None
         self.timeout_at = math.inf
         self.due_at = math.inf  # Roughly when the node ends a node wait.
+        self.is_over_limit = False  # Whether the wait must end with `TooManyWaits` instead of beginning.
         self.has_left = False  # Whether an earlier attempt has left its process during this wait.
 
     @property

@@ -14,8 +14,8 @@ from collections.abc import Callable, Collection
 from functools import partial
 from typing import Final, Protocol
 
-from coterie.actors.errors import DeadlineExceeded, InvalidRequest, PayloadTooLarge, describe
-from coterie.durable.encoding.failures import is_deliberate, is_unstorable, overtime, unstorable
+from coterie.actors.errors import DeadlineExceeded, InvalidRequest, describe
+from coterie.durable.encoding.failures import is_deliberate, is_unstorable, overtime
 from coterie.durable.turns.asks import (
     RUN,
     Asked,
@@ -46,18 +46,16 @@ from coterie.durable.turns.commits import Batch
 from coterie.durable.turns.deadlines import PAUSE_SHARE
 from coterie.durable.turns.pauses import pause_after
 from coterie.durable.turns.replay import describe_wait, listed
-from coterie.durable.turns.stored_failures import causes_of, error_of_mark, is_seen_by_caller, too_many_waits
+from coterie.durable.turns.stored_failures import causes_of, error_of_mark, is_seen_by_caller
+from coterie.durable.turns.strict.allowance import Allowance
 from coterie.durable.turns.strict.cursor import Cursor
 from coterie.durable.turns.strict.idling import STAY, IdleTurn, Idling
 from coterie.durable.turns.strict.names import WaitNames
 from coterie.durable.turns.strict.recorder import Recorder
 from coterie.durable.turns.strict.tracked import Alarms, StrictPhase, Tracked
 from coterie.durable.turns.surroundings import Surroundings
-from coterie.durable.turns.waits import MAX_RESULT_BYTES, MAX_WAITING_BYTES
 from coterie.state.durable.commands import (
     KEPT_TEXT,
-    MAX_ASKS,
-    UNDO_WAITS,
     Departure,
     EventKind,
     Got,
@@ -162,12 +160,7 @@ class StrictWaits:
         self._is_noted = False  # Whether the cluster knows that the call only waits, with nothing to add since.
         self._is_leaving = False
 
-        self._count = cursor.count  # The message's waits so far.
-        # The entry of the wait that raises `TooManyWaits`, once there is one. The waits for the undo are free when the method has got that.
-        self._last = next((each.digest for each in cursor.entries.values() if mark_of(each) is MarkKind.EXHAUSTED), None)
-        self._may_undo = self._last is not None and cursor.is_new(self._last)
-        self._open_bytes = 0
-        self._result_bytes = sum([each.size for each in cursor.entries.values() if not each.callee])
+        self._allowance = Allowance(cursor)
         self._freed = 0  # The bytes that the cluster frees on its disks when the message ends.
         self._is_cancelled = cursor.path.is_cancelled
         self._cancelling: Tracked | None = None  # The step whose coroutine is being interrupted for a cancel.
@@ -259,7 +252,11 @@ class StrictWaits:
         start.belong_to(self._message)
         wait = Tracked(start, self._names.identify(start))
         if not self._cursor.knows(wait.id):
-            self._check_limits(start, is_limited)
+            try:
+                wait.is_over_limit = not self._allowance.admit(start, is_limited)
+            except BaseException:
+                self._names.free(start)
+                raise
         start.reports = start.is_strict = True
         start.phase = WaitPhase.PENDING
         start.join(self)
@@ -272,7 +269,7 @@ class StrictWaits:
         self._has_branches |= bool(self._open) or self._released is not None
         self._tracked[start] = self._open[wait.id] = wait
         self._in[wait.phase][wait] = None
-        self._open_bytes += start.size
+        self._allowance.open_bytes += start.size
         if isinstance(start, Asked):
             self._open_asks[start.entry_id] += 1
             self._is_noted &= start.timeout is None
@@ -280,27 +277,11 @@ class StrictWaits:
             self._replay(wait)
         self._advance()
 
-    def _check_limits(self, start: Beginning, is_limited: bool) -> None:
-        is_step = isinstance(start, StepStart)
-        error: BaseException | None = None
-        if is_limited and self._open_bytes + start.size > MAX_WAITING_BYTES:
-            error = PayloadTooLarge(f"the asks for which one call waits exceed {MAX_WAITING_BYTES:,} bytes; make fewer at once")
-        elif (is_limited or is_step) and self._count >= MAX_ASKS and self._last is None:
-            self._last = start.entry_id  # This wait ends with a stored failure, so that each attempt meets the limit at the same place.
-        elif self._last is not None and (not self._may_undo or self._count > MAX_ASKS + UNDO_WAITS):
-            error = too_many_waits(start)
-        elif is_step and self._result_bytes >= MAX_RESULT_BYTES:
-            text = f"the steps of this call have returned {self._result_bytes:,} bytes, and the limit is {MAX_RESULT_BYTES:,}"
-            error = unstorable(PayloadTooLarge(f"{text}; return less, or divide the work among messages"))
-        if error is not None:
-            self._names.free(start)
-            raise error
-        self._count += 1
-
     def _replay(self, wait: Tracked) -> None:
         """Let a wait that an earlier attempt began end as it did then."""
         cursor = self._cursor
         cursor.note_asked(wait.id)
+        self._allowance.note_replayed()
         self._progress_at = self._now()
         if (tries := cursor.path.tries.get(wait.id)) is not None:
             wait.failures = tries.failures
@@ -367,7 +348,7 @@ class StrictWaits:
         if phase in self._in:
             self._in[phase][wait] = None
         if phase in (StrictPhase.RELEASED, StrictPhase.ENDED) and self._open.pop(wait.id, None) is not None:
-            self._open_bytes -= wait.start.size
+            self._allowance.open_bytes -= wait.start.size
             if isinstance(wait.start, Asked):
                 self._close_ask(wait.start.entry_id)
         wait.phase = phase
@@ -433,7 +414,10 @@ class StrictWaits:
                     self._turn.note_dropped(f"a value of the signal {wait.start.name!r} that doesn't fit its type: {wait.start.problem}")
             self._bind()
             self._turn.note_begun()
+        began = self._cursor.began
         for wait in waits:
+            if isinstance(wait.start, NodeWaitStart):  # A wait that takes over after a dropped value counts from the first beginning.
+                began.setdefault(wait.id, began.get(wait.start.wanted.dropped, self._now()))
             if (seconds := wait.start.give_up_after) is not None and wait not in self._limited:
                 self._limit(wait, seconds)
             self._try(wait)
@@ -496,6 +480,7 @@ class StrictWaits:
             return
         self._activity += 1
         self._released = None
+        self._allowance.has_met_limit |= wait.interruption is MarkKind.EXHAUSTED
         self._freed += wait.start.size + (size_of(wait.outcome) if isinstance(wait.outcome, Output) and not wait.start.is_ask else 0)
         if self._cursor.has_end(wait.id):
             self._note_replayed(wait)
@@ -514,7 +499,6 @@ class StrictWaits:
         self._limited.pop(wait, None)
         if wait.error is not None and not self._in[StrictPhase.PAUSED]:
             self.failing_since = math.inf
-        self._may_undo |= wait.start.entry_id == self._last
         if not isinstance(wait.outcome, Output) or isinstance(wait.start, Guard | NodeWaitStart):
             self._names.free(wait.start)
 
@@ -552,7 +536,7 @@ class StrictWaits:
             self._running[wait] = None
         elif isinstance(start, NodeWaitStart):
             milliseconds = start.wanted.milliseconds if start.is_timed else 0
-            wait.due_at = math.inf if milliseconds is None else self._cursor.began.get(wait.id, self._now()) + milliseconds / 1000
+            wait.due_at = self._now() + start.seconds_left if milliseconds is None else self._cursor.began[wait.id] + milliseconds / 1000
         self._restart_timeout(wait)
 
     def answered(self, request: Wait, outcome: Output) -> None:
@@ -611,7 +595,7 @@ class StrictWaits:
             self._running.pop(wait, None)
         else:
             self._leave_function(wait, awaited)
-            self._result_bytes += size_of(result)
+            self._allowance.result_bytes += size_of(result)
             self._recorder.store_result(awaited.start.step, result, partial(self._take_result, wait, result))
         self._advance()
 
@@ -773,7 +757,7 @@ class StrictWaits:
             self._review(wait)
 
     def _reason_to_end(self, wait: Tracked) -> MarkKind | None:
-        if wait.start.entry_id == self._last:
+        if wait.is_over_limit:
             return MarkKind.EXHAUSTED
         if self._must_cancel:
             return MarkKind.CANCELLED
