@@ -15,12 +15,11 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 import lmdb
 
-from coterie.actors.buffer import dispensable
 from coterie.actors.buffer.contract import NewState, StaleStorage
 from coterie.actors.buffer.copied_keys import ALWAYS_COPIED, COPIED, CopiedKeys
 from coterie.actors.buffer.format import KEY_SHARED, KEY_TABLES, ROW_TABLES, RowsHead, pack_state_with_rows, unpack_rows_head
 from coterie.actors.buffer.page_filling import put_rows
-from coterie.actors.buffer.storage import DISPENSABLE, Row, first_rows
+from coterie.actors.buffer.storage import Row, first_rows
 from coterie.actors.disk import lmdb_search
 from coterie.actors.disk.lmdb_env import META, LmdbEnvironment, seal, unseal
 from coterie.actors.errors import DiskFull, Overloaded, StorageError
@@ -35,7 +34,6 @@ FILL_BYTES: Final = 2 << 20  # of one transaction of `fill`
 SWEEP_ROWS: Final = 2048  # deleted in one transaction. Dropping a whole table reads it, which would stop all other writes
 SWEEP_PAUSE: Final = 0.001  # seconds between two of them, so that other writes get the lock
 ROW_OVERHEAD: Final = 100  # bytes that a row counts besides its key and value, for its Python objects
-_ROW: Final = "a row of the shared state (its checksum does not match)"
 
 
 class RowTables:
@@ -72,9 +70,7 @@ class RowTables:
         count = 0
         for key, value in transaction.cursor(db=self._environment.database(head.table)):
             count += 1
-            if (body := _body(self._environment, key, value)) is None:
-                yield dispensable.stand_in(key, value)
-                continue
+            body = _body(self._environment, key, value)
             copies.check_found(transaction, key, value)
             yield key, body
         if count != head.rows:
@@ -137,10 +133,8 @@ class RowTables:
         table = new.storage.table
         database = self._environment.database(table)
         for key, value in new.changes:
-            if value is None and key.startswith(DISPENSABLE):
-                dispensable.delete(transaction, database, key)
-            elif value is None:
-                lmdb_search.delete(self._environment, transaction, database, key, dispensable.is_dispensable)
+            if value is None:
+                lmdb_search.delete(self._environment, transaction, database, key)
                 new.storage.copies.remove(transaction, key)
         rows = [(key, value) for key, value in new.changes if value is not None]
         put_rows(transaction.cursor(db=database), rows)
@@ -239,11 +233,8 @@ class LmdbStorage:
         return self._reading(partial(self._get, key))
 
     def _get(self, key: bytes, transaction: Transaction) -> bytes | None:
-        if key.startswith(DISPENSABLE):
-            return next((body for _, body in self._between(transaction, key, key + b"\0", False)), None)
-        if (value := lmdb_search.find(self._environment, transaction, self._database, key, dispensable.is_dispensable)) is not None:
-            if (body := unseal(key, value)) is None:
-                raise self._environment.damaged(_ROW)
+        if (value := lmdb_search.find(self._environment, transaction, self._database, key)) is not None:
+            body = _body(self._environment, key, value)
             self.copies.check_found(transaction, key, value)
             return body
         self.copies.check_absent(transaction, key)
@@ -263,17 +254,12 @@ class LmdbStorage:
 
     def _between(self, transaction: Transaction, low: bytes, high: bytes, reverse: bool) -> Iterator[Row]:
         cursor = transaction.cursor(self._database)
-        if low.startswith(DISPENSABLE) and high.startswith(low[: dispensable.LETTERS]):
-            yield from dispensable.intact_rows(self._environment, cursor, low, high, reverse)
-            return
-        seek = lmdb_search.seek_below if reverse else lmdb_search.seek
-        if not seek(self._environment, cursor, high if reverse else low, dispensable.is_dispensable):
+        found = lmdb_search.seek_below(self._environment, cursor, high) if reverse else lmdb_search.seek(self._environment, cursor, low)
+        if not found:
             return
         previous = high if reverse else b""
         for key, value in cursor.iterprev() if reverse else cursor.iternext():
             body = _body(self._environment, key, value)  # first, since a damaged key must not end the range
-            if body is None:
-                continue
             if key >= previous if reverse else key <= previous:
                 raise self._environment.damaged("the order of its keys")
             if not low <= key < high:
@@ -336,11 +322,8 @@ class LmdbStorage:
             raise StorageError("the storage of the shared state is closed")
 
 
-def _body(environment: LmdbEnvironment, key: bytes, value: bytes) -> bytes | None:
-    """Return the body of a row, or None if it is damaged but dispensable."""
+def _body(environment: LmdbEnvironment, key: bytes, value: bytes) -> bytes:
     body = unseal(key, value)
     if body is None:
-        if not dispensable.is_dispensable(key, value):
-            raise environment.damaged(_ROW)
-        environment.damaged(dispensable.WHAT)
+        raise environment.damaged("a row of the shared state (its checksum does not match)")
     return body

@@ -15,8 +15,6 @@ from sortedcontainers import SortedDict
 MAX_ROW_KEY: Final = 511  # bytes, as in LMDB
 RANGE_BYTES: Final = 256 << 10  # a range ends with the value that reaches this size
 AFTER_ALL: Final = b"\xff"  # no key begins with this byte
-# The keys of the actors' histories begin with these letters. A read leaves out such a row if it is damaged.
-DISPENSABLE: Final = (b"yd", b"yi", b"yr", b"ys")
 
 Row = tuple[bytes, bytes]  # a key and its value, which may be empty
 RowChange = tuple[bytes, bytes | None]  # None deletes the key, which may be absent
