@@ -1,4 +1,4 @@
-"""Counts the waits and the bytes of a strict message against its limits. Pure code.
+"""Counts the waits and bytes of a strict message against its limits. Pure code.
 
 A wait beyond the limit joins the path, and ends with a stored failure. So each attempt meets the limit at the same place, and `cancel` is
 too late. The waits for the undo count from the first such failure that the method gets.
@@ -16,7 +16,7 @@ from coterie.state.durable.commands import MAX_ASKS, UNDO_WAITS
 
 
 class Allowance:
-    """What one attempt may still begin. Its `StrictWaits` keeps the attributes current.
+    """What one attempt may still begin. `StrictWaits` updates the attributes.
 
     Attributes:
         open_bytes: The size of the open waits.
