@@ -35,7 +35,6 @@ from coterie.durable.turns.asks import (
 from coterie.durable.turns.calendar import next_plan, time_of
 from coterie.durable.turns.changed_timers import ChangedTimers
 from coterie.durable.turns.commits import TIMEOUT, Batch
-from coterie.durable.turns.credit import credit_for
 from coterie.durable.turns.finishing_waits import FinishingWaits
 from coterie.durable.turns.pauses import pause_after
 from coterie.durable.turns.replay import Replay
@@ -343,8 +342,6 @@ class Turn:
                 if effects.timers:
                     self._runs.note_timers(effects.timers)
             self._move_past(effects.reply)
-            if self._waits is not None:
-                self._waits.frees_journal = True
         self._end_call()
 
     def failed(self, error: BaseException) -> None:
@@ -494,7 +491,7 @@ class Turn:
             batch.positions[message.topic] = message.seq + 1
         else:
             batch.handled += 1
-            batch.growth -= credit_for(message, reply)
+            batch.growth -= size_of(message)
             if message.headers and CRON_HEADER in message.headers:
                 self._plan_tick(message)
         if self.current is None and self._is_removed(message):

@@ -235,8 +235,6 @@ class Waits:
         self._order = ReplayOrder(replay, self._table.is_awaited)
         self._steps = _Steps(turn, replay, self._committed)
         self._outcomes = _Outcomes(replay)
-        # Only a message that succeeds is sure to free its journal. A pause, a retry and a dead letter all keep it.
-        self.frees_journal = False
         # The number of asks and steps that the message has begun in all its attempts.
         self._number = sum(not mark_of(each) for each in replay.stored.values())
         self.failure: BaseException | None = None
@@ -553,7 +551,7 @@ class Waits:
             for wait in self.held:
                 wait.outcome = error
         self.release()
-        self._turn.batch().growth -= self._outcomes.freed if self.frees_journal else 0
+        self._turn.batch().growth -= self._outcomes.freed
 
 
 def _stored_outcome(wait: Wait) -> Output | None:

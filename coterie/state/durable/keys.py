@@ -481,10 +481,14 @@ class Keys:
         head = self.rows.find(key)
         return head is not None and head.is_away and self.retry(head)
 
-    def restart(self, head: Head) -> None:
-        """Give a key its next attempt at once. Its current call can store nothing."""
+    def restart(self, head: Head, pause: int = 0) -> None:
+        """Give a key its next attempt after a pause. Its current call can store nothing."""
         self._stop(head)
-        self._release(head)
+        if pause and head.waiting:
+            self._pause(head, pause)
+            self.rows.save(head)
+        else:
+            self._release(head)
 
     def _stop(self, head: Head) -> None:
         self.grants.end(head.key)

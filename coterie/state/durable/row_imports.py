@@ -28,6 +28,8 @@ from coterie.state.durable.user_rows import (
     spaces_of,
 )
 
+# If no further step of a trim follows, a key whose call it has interrupted runs again after this many milliseconds.
+TRIM_PAUSE: Final = 5000
 INCOMPLETE: Final = (
     "the rows that have arrived for a key don't match its line, so the key is unchanged. "
     "Another import, a deletion or a pause of 10 minutes may have discarded them; run the import again"
@@ -138,15 +140,17 @@ def trim_rows(table: ActorTable, command: TrimRows, index: int) -> Result:
         work -= 1 + len(data) // SWEEP_BYTES
         if work <= 0:
             break
-    if not found:
-        return Stepped({"deleted": 0})
-    keys.rows.change_rows(head, RowChanges(command.rows, shelf.is_text, dict.fromkeys(found), shelf.last), "")
-    # An idle instance may have kept these rows, and a running call may have read them. The new version makes both load the key again.
-    head.version = head.version and table.clock.revision
+    if found:
+        keys.rows.change_rows(head, RowChanges(command.rows, shelf.is_text, dict.fromkeys(found), shelf.last), "")
+        # An idle instance may have kept these rows, and a running call may have read them. The new version makes both load the key again.
+        head.version = head.version and table.clock.revision
     table.stirred[command.actor] = None
-    if head.key in keys.grants:
+    is_running = bool(found) and head.key in keys.grants
+    if is_running:
         table.notify(keys.record)
-        keys.restart(head)
+    # The key pauses until the last step, or each step would begin its call once more. Any other pause has an error, or is an absence.
+    if is_running or (head.retry_at and not (head.error or head.is_away)):
+        keys.restart(head, TRIM_PAUSE if work <= 0 else 0)
     else:
         keys.rows.save(head)
     return Stepped({"deleted": len(found)}, read_id(found[-1]) if work <= 0 else None)

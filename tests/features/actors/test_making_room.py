@@ -1,4 +1,4 @@
-"""Actors leave the reserve of a full disk alone, and an operator can make room."""
+"""An operator finds what fills a disk, and makes room."""
 
 import json
 import os
@@ -35,22 +35,8 @@ class Meter(ClusterActor[int]):
     def reading(self, number: int) -> str | None:
         return self.readings.get(number)
 
-    def begin(self, method: str) -> None:
-        self.timers.set("tick", getattr(Meter, method), args=(TEXT if method in ("add", "tell", "count") else "",), every=0.05)
-
     def count(self, text: str) -> None:
         self.state += 1
-
-    def tell(self, text: str) -> None:
-        self.node.actor_named("meter", Meter, key="other").tell(Meter.add, text)
-
-    def ask(self, text: str) -> None:
-        self.node.actor_named("meter", Meter, key="other").ask(Meter.add, TEXT)
-
-    def poll(self) -> None:
-        self.node.step("fetch", str.upper, TEXT * 25)
-        while True:
-            self.node.sleep("rest", 1.1)
 
     def copy(self, number: int, gate: str) -> str | None:
         found = self.readings.get(number)
@@ -94,26 +80,6 @@ def refusal(node):
 
 def ids(node, name="readings"):
     return [each["id"] for each in node.actor_operator("meter").rows(name, key="ada", limit=1000)["items"]]
-
-
-@pytest.mark.parametrize("method", ["add", "tell", "ask", "poll"])
-def test_work_that_the_cluster_adds_does_not_pay_for_rows(node, disk, method):
-    def count():
-        return sum(node.actor_operator("meter").rows("readings", key=key, limit=1)["count"] for key in ("ada", "other"))
-
-    if method == "poll":  # Each sleep lets the call leave its process, but frees none of its journal.
-        meter(node, "poller").tell(Meter.poll)
-        eventually(lambda: node.actor_operator("meter").waits()["waits"])
-    meter(node).ask(Meter.begin, "add" if method == "poll" else method)
-    meter(node, "clock").ask(Meter.begin, "count")
-    disk.free = RESERVE // 4 + (1 << 20)
-    eventually(lambda: refusal(node))
-    before = count()
-    ticks = meter(node, "clock").state()
-    eventually(lambda: meter(node, "clock").state() > ticks + 60 or count() > before + 16, within=60)
-    assert count() <= before + 16
-    disk.free = 1 << 30
-    eventually(lambda: count() > before + 16)
 
 
 @pytest.mark.parametrize("free", [RESERVE * 3 // 8, RESERVE // 8], ids=["nearly full", "full"])
@@ -175,6 +141,17 @@ def test_a_call_that_has_read_a_trimmed_row_runs_again(node, tmp_path):
     assert reply.get() is None
     assert CALLS == ["a", None]
     assert ids(node) == [2, 3]
+
+
+def test_a_trim_of_many_steps_lets_a_running_call_begin_again_only_once(node, tmp_path):
+    for _ in range(8):
+        meter(node).ask(Meter.add, "x", 1000)
+    CALLS.clear()
+    reply = meter(node).submit(Meter.copy, 1, str(tmp_path / "gate"))
+    eventually(lambda: CALLS)
+    assert node.actor_operator("meter").trim("readings", key="ada", before=8000)["deleted"] == 7999
+    (tmp_path / "gate").touch()
+    assert (reply.get(), CALLS) == (None, ["x", None])
 
 
 def test_an_import_on_a_full_disk_names_the_cause_and_frees_its_rows(node, disk, monkeypatch, tmp_path_factory):

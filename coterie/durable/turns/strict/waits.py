@@ -162,8 +162,6 @@ class StrictWaits:
 
         self._allowance = Allowance(cursor)
         self._freed = 0  # The bytes that the cluster frees on its disks when the message ends.
-        # Only a message that succeeds is sure to free its journal. A pause, a retry and a dead letter all keep it.
-        self.frees_journal = False
         self._is_cancelled = cursor.path.is_cancelled
         self._cancelling: Tracked | None = None  # The step whose coroutine is being interrupted for a cancel.
         self._has_method_ended = False
@@ -483,10 +481,7 @@ class StrictWaits:
         self._activity += 1
         self._released = None
         self._allowance.has_met_limit |= wait.interruption is MarkKind.EXHAUSTED
-        self._freed += wait.start.size
-        # The call has paid only for the results of its steps. The cluster adds the outcomes of its other waits.
-        if isinstance(wait.outcome, Output) and not isinstance(wait.start, Asked | NodeWaitStart):
-            self._freed += size_of(wait.outcome)
+        self._freed += wait.start.size + (size_of(wait.outcome) if isinstance(wait.outcome, Output) and not wait.start.is_ask else 0)
         if self._cursor.has_end(wait.id):
             self._note_replayed(wait)
         else:
@@ -958,7 +953,7 @@ class StrictWaits:
         self._recorder.drop_results()
         self._end_all(error)
         self._idling.end()
-        self._turn.batch().growth -= self._freed if self.frees_journal else 0
+        self._turn.batch().growth -= self._freed
 
     # -- for the test helpers, whose clock stands still -------------------------------------------------------------------------
 
