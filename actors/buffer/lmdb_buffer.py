@@ -273,7 +273,7 @@ class LmdbBuffer(LmdbStore):
         stored, write = self.state_head(channel), self._environment.write
         head, blocks, count = check_state(stored, new), iter(new.blocks), 0
         try:
-            write(partial(self._use_blocks, channel, stored))  # a crash may have left others
+            write(partial(self._drop_other_blocks, channel, stored))  # a crash may have left others
             while some := list(islice(blocks, STEP_BLOCKS)):
                 if new.storage is None:
                     self._environment.require_room(sum(map(len, some)), head.size)
@@ -284,7 +284,7 @@ class LmdbBuffer(LmdbStore):
             write(partial(self._use_state, channel, new))
         except (DiskFull, ValueError):
             with suppress(DiskFull):
-                write(partial(self._use_blocks, channel, stored))
+                write(partial(self._drop_other_blocks, channel, stored))
             raise
         self._mirror.states = self._mirror.states | {channel: head}
 
@@ -297,18 +297,18 @@ class LmdbBuffer(LmdbStore):
         return count
 
     def _use_state(self, channel: str, new: NewState, transaction: Transaction) -> None:
-        self._use_blocks(channel, new.head, transaction)
+        self._drop_other_blocks(channel, new.head, transaction)
+        key_of_head = STATES[channel][0]
+        transaction.put(key_of_head, seal(key_of_head, pack_state(new.head)), db=self._meta)
         if channel == STATE_TOPIC:
             self._rows.put(transaction, new)
 
-    def _use_blocks(self, channel: str, head: StateHead | None, transaction: Transaction) -> None:
-        """Store the head of a state, and remove the blocks of all other states."""
-        table, key_of_head = self._blocks(channel), STATES[channel][0]
+    def _drop_other_blocks(self, channel: str, head: StateHead | None, transaction: Transaction) -> None:
+        """Remove the blocks of all states but one. The stored head stays as it is."""
+        table = self._blocks(channel)
         own = {block_key(head.index, number) for number in range(head.blocks)} if head is not None else set()
         for key in set(map(bytes, transaction.cursor(db=table).iternext(values=False))) - own:
             transaction.delete(key, db=table)
-        if head is not None:
-            transaction.put(key_of_head, seal(key_of_head, pack_state(head)), db=self._meta)
 
     def state_head(self, channel: str = COMMANDS_TOPIC) -> StateHead | None:
         return self._mirror.states.get(channel)

@@ -48,6 +48,9 @@ class RowTables:
         self._index = 0  # the last command of the stored state
         self._open: set[LmdbStorage] = set()
         self._used: dict[str, LmdbStorage | None] = {}  # the tables that may have rows, each with the storage that opened it last
+        # Up to 0.10.0, a large commit that was cut off left a head that names no table. These tables may have the rows of that state, so
+        # they stay for `coterie recover` until `new` needs their place.
+        self._unnamed: set[str] = set()
 
     def load(self, transaction: Transaction, index: int) -> None:
         """Read the roles of the tables. `index` is that of the stored state."""
@@ -59,6 +62,7 @@ class RowTables:
                 raise self._environment.damaged("the table with the rows of the shared state")
             present = set(ROW_TABLES).intersection(self._environment.layout.all_databases)
             self._used = {table: None for table in present if self._count(transaction, table)}
+            self._unnamed = set(self._used) if head is None and index else set()
 
     def head(self, transaction: Transaction) -> RowsHead | None:
         value = lmdb_search.find(self._environment, transaction, self._environment.database(META), KEY_SHARED)
@@ -87,6 +91,7 @@ class RowTables:
                     self._yielding.close()
                 if any(not storage.current for storage in self._open.copy()):
                     raise Overloaded("a second copy of the shared state is still in use; try again")
+                self._unnamed = set()
                 if not self._unused():
                     storage = self._opened(next(table for table in ROW_TABLES if table != self.current))
                     self._yielding = storage if yields else None
@@ -178,7 +183,7 @@ class RowTables:
         self._sweeping.release()
 
     def _unused(self) -> set[str]:
-        return set(self._used) - {self.current, *(storage.table for storage in self._open.copy())}
+        return set(self._used) - self._unnamed - {self.current, *(storage.table for storage in self._open.copy())}
 
     def _delete_some(self, table: str, transaction: Transaction) -> int:
         """Delete the first rows of a table. Returns how many are left."""

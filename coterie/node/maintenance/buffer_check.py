@@ -301,9 +301,9 @@ class BufferCheck:
         """Check the rows of the shared state. The node deletes those of the other table."""
         buffer = self._buffer
         head = self._meta("the head of the shared state", KEY_SHARED, unpack_rows_head) if STATE_TOPIC in buffer.states else None
+        references = References(self._view, self._report)  # It reports a head that should name rows.
         if head is None:
             return
-        references = References(self._view, self._report)
         counts: Counter[bytes] = Counter()
         last = b""
         for key, value in self._view.rows(head.table):

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Iterator
+from itertools import islice
 from typing import Any, Final
 
 import msgpack
@@ -83,6 +84,8 @@ class References:
     def _load(self, sealed: bytes) -> None:
         head = unpack_sealed(KEY_SHARED, sealed, unpack_rows_head)
         if head is None:
+            if any(kind == "tables" for kind, *_ in islice(self._state(sealed), 3)):  # At most two rows come before that one.
+                self._report.damage("state", "the shared state has tables, but its head names no rows")
             return
         self._rows = head.rows
         for kind, *row in self._state(sealed):

@@ -6,6 +6,7 @@ later commands itself, since it can't tell a lost row from one that never existe
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Any
@@ -13,7 +14,7 @@ from typing import Any
 import msgpack
 
 from coterie.actors.buffer.contract import BufferWrite, NewState, StateHead
-from coterie.actors.buffer.format import KEY_SHARED, block_key, unpack_document, unpack_rows_head, unpack_state
+from coterie.actors.buffer.format import KEY_SHARED, ROW_TABLES, RowsHead, block_key, unpack_document, unpack_rows_head, unpack_state
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.buffer.storage import Storage
 from coterie.actors.commands.sessions import Result, Row, StateSessions
@@ -35,6 +36,7 @@ from coterie.state.commands import decode, encode
 from coterie.state.commits import COMMIT_WEIGHT
 from coterie.state.map_tables import LETTER
 from coterie.state.state import SharedState
+from coterie.state.table_kinds import prefix_of
 
 
 def copy_shared_state(old: OldBuffer, log: OldLog, buffer: LmdbBuffer, scratch: Storage) -> list[Loss]:
@@ -54,17 +56,39 @@ def copy_shared_state(old: OldBuffer, log: OldLog, buffer: LmdbBuffer, scratch: 
     blocks = [unpack_document(body) for key, body in old.rows("shared") if key in keys]
     if len(blocks) != head.blocks:
         raise Unsalvageable("the block of the shared state with its locks, jobs, queues and actors is damaged")
-    if (table := unpack_rows_head(old.meta[KEY_SHARED])) is None:  # before format 8, the blocks have everything
+    state, sessions, beside = _without_tables(blocks)
+    if not beside["tables"]:  # before format 8, the blocks have everything
         buffer.write(BufferWrite(states={STATE_TOPIC: NewState(head, blocks)}))
         return []
-    scratch.fill(declared_rows(old.latest_rows(table.table)))
-    state, sessions, beside = _without_tables(blocks)
     counts = dict(beside["tables"][0][0])
+    losses = []
+    if (table := unpack_rows_head(old.meta[KEY_SHARED])) is None:
+        table = _table_with(counts, old)
+        if not counts:
+            losses.append(Loss("maps", "", "", "keys may be lost, since the stored state doesn't say how many it had"))
+    scratch.fill(declared_rows(old.latest_rows(table.table)))
     counts[LETTER] = table.rows - sum(counts.values())
     remains = Remains(scratch, old.damaged[table.table], counts, beside)
     parts = [Copies(remains, state), Maps(remains, state), Tasks(remains, state), Stores(remains, state), Actors(remains, state)]
     commands = commands_from(buffer, head.index + 1, unapplied)
-    return _Builder(buffer, head, state, StateSessions(sessions, head.index)).run(parts, commands)
+    return losses + _Builder(buffer, head, state, StateSessions(sessions, head.index)).run(parts, commands)
+
+
+def _table_with(counts: dict[bytes, int], old: OldBuffer) -> RowsHead:
+    """Find the rows of a state whose head has lost their table, as in 0.10.0.
+
+    That version then began to delete them in the order of their keys. The maps come last, so they are complete if any other table is.
+    """
+    matching = []
+    for table in ROW_TABLES:
+        found = Counter(prefix_of(key) for key, _ in old.rows(table))
+        found.update(prefix_of(key) for key, _ in old.damaged[table])
+        del found[LETTER]
+        if found == Counter(counts) and old.count(table):
+            matching.append(RowsHead(table, old.count(table)))
+    if len(matching) != 1:
+        raise Unsalvageable(f"the head of the shared state names no rows, and {len(matching)} tables have the rows that the state counts")
+    return matching[0]
 
 
 def _without_tables(blocks: list[bytes]) -> tuple[SharedState, list[Row], dict[str, list[Any]]]:

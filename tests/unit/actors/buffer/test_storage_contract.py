@@ -12,7 +12,7 @@ from coterie.actors.buffer.messages import KeepState
 from coterie.actors.buffer.storage import AFTER_ALL, MAX_ROW_KEY, RANGE_BYTES
 from coterie.actors.buffer.writer import BufferWriter
 from coterie.actors.disk.lmdb_env import Identity
-from coterie.actors.errors import Overloaded, StorageError
+from coterie.actors.errors import DiskFull, Overloaded, StorageError
 from coterie.proto.command import STATE_TOPIC
 from tests.support.cores.buffers import everything
 
@@ -114,3 +114,21 @@ def test_a_restart_keeps_the_current_rows_and_discards_an_unfinished_copy(tmp_pa
     with closing(LmdbBuffer.open(tmp_path / "buffer", ME)) as buffer:
         assert everything(buffer.new_storage()) == []
         assert everything(buffer.open_storage(1)) == [(b"a", b"1")]
+
+
+@pytest.mark.parametrize("failure", [DiskFull("no room"), SystemExit()])
+def test_a_large_commit_that_is_cut_off_leaves_the_stored_rows(tmp_path, failure):
+    def cut_off():
+        yield from [b"b"] * 10
+        raise failure
+
+    with closing(LmdbBuffer.open(tmp_path / "buffer", ME)) as buffer:
+        storage = buffer.new_storage()
+        keep(buffer, 1, storage, [(b"a", b"1")])
+        with pytest.raises(type(failure)):
+            buffer.write(BufferWrite(states={STATE_TOPIC: state(2, storage, [(b"a", b"2")], 20)._replace(blocks=cut_off())}))
+    with closing(LmdbBuffer.open(tmp_path / "buffer", ME)) as buffer:
+        buffer.delete_unused_rows()
+        storage = buffer.open_storage(1)
+        assert storage is not None
+        assert everything(storage) == [(b"a", b"1")]
