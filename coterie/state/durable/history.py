@@ -102,7 +102,13 @@ class Histories(dict[str, HistoryRows]):
     # -- senders ----------------------------------------------------------------------------------------------------------------
 
     def is_recorded(self, output: Output) -> bool:
-        return output.kind in ("tell", "ask") and output.target in self and bool(self[output.target].actor.history)
+        """Return whether a message may enter a history."""
+        if output.kind not in ("tell", "ask"):
+            return False
+        if (rows := self.get(output.target)) is None or not rows.actor.stored_at:
+            # Only the receiver's first commit shows whether it keeps a history. Without a sender, no erasure would find the record.
+            return self._clock.format >= FORMAT_14 or (rows is not None and bool(rows.actor.history))
+        return bool(rows.actor.history)
 
     def signed(self, party: Party, output: Output, call: str, step: str) -> Output:
         """Return an actor's message with its sender."""
@@ -284,7 +290,7 @@ class Histories(dict[str, HistoryRows]):
             traceback=run.traceback or draft.traceback,
         )
         if REQUEUED in headers:
-            record = rows.with_first_sender(record)
+            record = rows.with_first_sender(record, caller_in(headers) if self._clock.format >= FORMAT_14 else None)
         elif record.sender is not None and record.sender.key is None and self._clock.format >= FORMAT_14:
             record = of_erased_sender(record, Sender(record.sender.kind, record.sender.name, None))
         self._add(rows, record)

@@ -195,12 +195,14 @@ class HistoryRows:
     def _digest_of_message(self, key: str, call: str) -> bytes:
         return text_key(self.actor.name, key, call)
 
-    def with_first_sender(self, requeued: Record) -> Record:
+    def with_first_sender(self, requeued: Record, named: Sender | None) -> Record:
         """Add the key that has sent a requeued message, so that its erasure applies."""
-        if (first := self.first_sender(requeued.key, requeued.call)) is None:
+        # The message doesn't name its sender if its letter is from before format 14, or was not open.
+        if (first := named or self.first_sender(requeued.key, requeued.call)) is None:
             return requeued
-        sender = first._replace(kind="requeue")
-        return of_erased_sender(requeued, sender) if sender.key is None else msgspec.structs.replace(requeued, sender=sender)
+        if first.key is None:
+            return of_erased_sender(requeued, Sender("requeue", first.name, None))
+        return msgspec.structs.replace(requeued, sender=first._replace(kind="requeue"))
 
     def first_sender(self, key: str, call: str) -> Sender | None:
         """Return the key that has sent the message of a dead letter, if a record says so."""

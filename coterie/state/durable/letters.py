@@ -15,7 +15,8 @@ import msgspec
 
 from coterie.actors.handler_messages import FOR_HANDLER, REQUEUED
 from coterie.proto.dead_letter import LETTER_ID, LETTER_TIMER, PREFIX, letter_headers
-from coterie.proto.record_batch import IDENTITY_HEADER, KEY_HEADER, NUMBER_HEADER, ORDER_HEADER, TIMER_HEADER
+from coterie.proto.formats import FORMAT_14
+from coterie.proto.record_batch import CALLER_HEADER, IDENTITY_HEADER, KEY_HEADER, NUMBER_HEADER, ORDER_HEADER, TIMER_HEADER
 from coterie.state.durable.commands import (
     MAILBOX,
     METHOD,
@@ -56,7 +57,10 @@ class Fate(IntEnum):
 
 
 class Letter(NamedTuple):
-    """An open dead letter, with the data and the headers of its copy on the topic."""
+    """An open dead letter, with the data and the headers of its copy on the topic.
+
+    From format 14 on, it also names the actor that has sent its message. The copy doesn't, because no erasure could clear that.
+    """
 
     id: int
     actor: str  # The name of the actor that has failed on the message, or could not send it.
@@ -86,9 +90,9 @@ class Letter(NamedTuple):
         own_key = self.key if self.topic == MAILBOX + self.actor else ""
         return key in ("", own_key) and method.removesuffix(METHOD) in ("", label_in(self.headers).removesuffix(METHOD))
 
-    def requeued_headers(self) -> dict[str, str]:
+    def requeued_headers(self, with_sender: bool) -> dict[str, str]:
         """Return the headers of its message, apart from that of a timer."""
-        kept = (FOR_HANDLER, IDENTITY_HEADER)
+        kept = (FOR_HANDLER, IDENTITY_HEADER, CALLER_HEADER) if with_sender else (FOR_HANDLER, IDENTITY_HEADER)
         headers = {name: value for name, value in self.headers.items() if name in kept or not name.startswith(_NOT_COPIED)}
         return headers | {REQUEUED: str(self.number)}
 
@@ -156,7 +160,7 @@ class OpenLetters(dict[str, Table[Letter]]):
             self[name].add(number_key(letter.id), letter)
             self._actors[name].letter_bytes += letter.size
             self.set_fate(letter.id, Fate.OPEN)
-        return copy._replace(headers=headers), is_open
+        return copy._replace(headers=without_sender(headers) if self._clock.format >= FORMAT_14 else headers), is_open
 
     def set_number(self, name: str, letter_id: int, number: int) -> None:
         letter = self.find(name, letter_id)
@@ -223,6 +227,10 @@ def with_owner(headers: dict[str, str], name: str) -> dict[str, str]:
     return {LETTER_ID: f"0 {name}"} | headers
 
 
+def without_sender(headers: dict[str, str]) -> dict[str, str]:
+    return {name: value for name, value in headers.items() if name != CALLER_HEADER}
+
+
 class Failed(NamedTuple):
     """Who has failed on a message, and why."""
 
@@ -254,10 +262,15 @@ def failed_mail(name: str, outputs: Sequence[Output], letters: str) -> dict[int,
     return found
 
 
-def with_timers(outputs: Sequence[Output], failed: Mapping[int, int], handled: Sequence[Waiting]) -> list[Output]:
-    """Return the outputs, in which the letter of each timer names that timer."""
+def with_origins(outputs: Sequence[Output], failed: Mapping[int, int], handled: Sequence[Waiting], form: int) -> list[Output]:
+    """Return the outputs, in which each letter names its timer or its sending actor."""
     named = list(outputs)
-    for message, *_ in handled:
-        if message.headers and TIMER_HEADER in message.headers and (place := failed.get(seq_of(message))) is not None:
-            named[place] = named[place]._replace(headers=(named[place].headers or {}) | {LETTER_TIMER: message.headers[TIMER_HEADER]})
+    for message, *_ in handled if failed else ():
+        if message.headers and (place := failed.get(seq_of(message))) is not None:
+            headers = dict(named[place].headers or {})
+            if TIMER_HEADER in message.headers:
+                headers[LETTER_TIMER] = message.headers[TIMER_HEADER]
+            if CALLER_HEADER in message.headers and form >= FORMAT_14:
+                headers[CALLER_HEADER] = message.headers[CALLER_HEADER]
+            named[place] = named[place]._replace(headers=headers)
     return named

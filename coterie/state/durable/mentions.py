@@ -51,22 +51,20 @@ def erase_mentions(table: ActorTable, command: EraseMentions, index: int) -> Res
     size = 0
     after = None
     for place, rows, row, value in _rows_after(table, bytes.fromhex(command.after)):
-        page.append((rows, row, value))
+        page.append((_VISITS[place[0]][1], rows, row, value))
         size += len(rows.kind.encode(value))
         if len(page) == command.most or size >= PAGE_BYTES:
             after = place.hex()
             break
-    for rows, row, value in page:
-        _VISITS[rows.kind](search, rows, row, value)
+    for visit, rows, row, value in page:
+        visit(search, rows, row, value)
     return Stepped(dict(search.remaining), after)
 
 
 def _rows_after(table: ActorTable, after: bytes) -> Iterator[tuple[bytes, Table[Any], bytes, Any]]:
     """Yield the place in the search, the table, the key and the value of each row."""
-    stages = {kind: bytes([number]) for number, kind in enumerate(_VISITS)}
-    tables = {
-        stages[each.kind] + each.prefix: each for each in table.tables.with_rows(Scope.ACTOR, Scope.ALL_ACTORS) if each.kind in stages
-    }
+    used = list(table.tables.with_rows(Scope.ACTOR, Scope.ALL_ACTORS))
+    tables = {bytes([stage]) + each.prefix: each for stage, (kind, _) in enumerate(_VISITS) for each in used if each.kind is kind}
     for start in sorted(tables):
         if start >= after[: len(start)]:
             low = after[len(start) :] + b"\0" if after.startswith(start) else b""
@@ -114,6 +112,8 @@ class _Search:
 
     def _is_from_erased_key(self, letter: Letter) -> bool:
         """Ask the letter's record, which can't tell the erased keys of a class apart."""
+        if CALLER_HEADER in letter.headers:  # Only letters from before format 14 need their record.
+            return False
         history = self._table.histories.get(letter.actor)
         if history is None or (identity := letter.identity) is None:
             return False
@@ -144,10 +144,14 @@ class _Search:
         if self._is_quoting_error(answer.reply):
             self.remaining["outcomes"] += 1
 
-    def letter(self, rows: Table[Letter], row: bytes, letter: Letter) -> None:
+    def clear_letter(self, rows: Table[Letter], row: bytes, letter: Letter) -> bool:
+        """Remove the key as a letter's sender. Returns whether it was the sender."""
         if (headers := self._without_sender(letter.headers)) is not None:
             rows.replace(row, letter._replace(headers=headers))
-        if headers is not None or self._letter_quotes(letter.headers) or self._is_from_erased_key(letter):
+        return headers is not None
+
+    def letter(self, rows: Table[Letter], row: bytes, letter: Letter) -> None:
+        if self.clear_letter(rows, row, letter) or self._letter_quotes(letter.headers) or self._is_from_erased_key(letter):
             self.remaining["letters"] += 1
 
     def reply(self, rows: Table[tuple[int, Output]], row: bytes, reply: tuple[int, Output]) -> None:
@@ -171,18 +175,19 @@ class _Search:
 
 # The order is part of the protocol. It follows the way of a message, so that one which moves between two steps is still found. The
 # histories come last, because a replica may have lost some of their rows, and must still change the same other rows in each step.
-_VISITS: Final[dict[Kind[Any], Callable[[_Search, Table[Any], bytes, Any], None]]] = {
-    OUTBOX: _Search.outgoing,
-    MAIL: _Search.mail,
-    NAMED_MAIL: _Search.mail,
-    ENTRIES: _Search.entry,
-    KEPT: _Search.answer,
-    ANSWERS: _Search.answer,
-    OPEN_LETTERS: _Search.letter,
-    REPLIES: _Search.reply,
-    PLAIN: _Search.reply,
-    STUCK: _Search.stuck_key,
-    DRAFTS: _Search.draft,
-    RECORDS: _Search.record,
-    SUSPECTS: _Search.record,
-}
+_VISITS: Final[list[tuple[Kind[Any], Callable[[_Search, Table[Any], bytes, Any], object]]]] = [
+    (OPEN_LETTERS, _Search.clear_letter),  # A requeue moves a message back into a mailbox, which may be behind the search by then.
+    (OUTBOX, _Search.outgoing),
+    (MAIL, _Search.mail),
+    (NAMED_MAIL, _Search.mail),
+    (ENTRIES, _Search.entry),
+    (KEPT, _Search.answer),
+    (ANSWERS, _Search.answer),
+    (OPEN_LETTERS, _Search.letter),
+    (REPLIES, _Search.reply),
+    (PLAIN, _Search.reply),
+    (STUCK, _Search.stuck_key),
+    (DRAFTS, _Search.draft),
+    (RECORDS, _Search.record),
+    (SUSPECTS, _Search.record),
+]

@@ -33,7 +33,7 @@ from coterie.state.durable.grants import Clock
 from coterie.state.durable.history import Histories
 from coterie.state.durable.journal_entries import journal_key
 from coterie.state.durable.journals import Journals
-from coterie.state.durable.letters import OpenLetters, failed_mail, with_timers
+from coterie.state.durable.letters import OpenLetters, failed_mail, with_origins
 from coterie.state.durable.receipts import Receipts, Settled, owner_of
 from coterie.state.durable.schedule import Schedule
 from coterie.state.durable.signals import Signals
@@ -127,7 +127,7 @@ class Outputs:
             histories.end_messages(party, effects, handled, letters)
         if outputs := self._table.journals.end_messages(party, effects, handled, letters, is_new):
             outputs = histories.with_senders(party, outputs, effects.runs)
-            for output in with_timers(outputs, self.failed_in(actor, effects, letters), handled):
+            for output in with_origins(outputs, self.failed_in(actor, effects, letters), handled, self._clock.format):
                 self.emit(actor, output, letters)
         for waiting in handled if self._table.signals[actor.name] else ():
             self._table.signals.forget(actor.name, journal_key(party.key, *Identity.of(waiting.message)[:2]))

@@ -10,6 +10,7 @@ from collections import Counter
 from fnmatch import fnmatchcase
 
 from coterie.proto.dead_letter import FOR_HANDLER, LETTER_ID, LETTER_TICKET, LETTER_TIMER, PARTIAL, PREFIX
+from coterie.proto.formats import FORMAT_14
 from coterie.proto.record_batch import IDENTITY_HEADER, TIMER_HEADER
 from coterie.state.commands import Declined, Done, Refused, Result, Stepped
 from coterie.state.durable.asks import Party
@@ -25,7 +26,7 @@ from coterie.state.durable.commands import (
     ticket_of,
     unknown_actor,
 )
-from coterie.state.durable.letters import EARLIER, Fate, Letter, place_of
+from coterie.state.durable.letters import EARLIER, Fate, Letter, place_of, without_sender
 from coterie.state.durable.outputs import is_topic
 from coterie.state.durable.repairs import ChangeLetters, NumberLetters, RequeueLetter
 from coterie.state.durable.table import ActorTable
@@ -88,7 +89,9 @@ def _letter_of(table: ActorTable, command: RequeueLetter) -> Letter | None:
     if (place := place_of(command.number, command.headers)) is None:
         return None
     name, letter_id = place
-    letter = table.open_letters.find(name, letter_id) or Letter(letter_id, name, 0.0, command.data, command.headers)
+    # A copy from format 13 may name a sender that has been erased since.
+    headers = without_sender(command.headers) if table.format >= FORMAT_14 else command.headers
+    letter = table.open_letters.find(name, letter_id) or Letter(letter_id, name, 0.0, command.data, headers)
     return letter._replace(number=command.number)
 
 
@@ -135,7 +138,7 @@ def _requeue(table: ActorTable, letter: Letter, afresh: bool, limits: SendMail |
     party = Party(letter.actor, letter.key)
     identity = letter.identity
     has_begun = identity is not None and identity.is_kept
-    headers = letter.requeued_headers()
+    headers = letter.requeued_headers(with_sender=table.format >= FORMAT_14)
     if (tick := Tick.of({TIMER_HEADER: letter.headers.get(LETTER_TIMER, "")})) is not None and letter.actor in table:
         if (current := table.timers[letter.actor].renewed(letter.key, tick)) is not None:
             # The requeued tick keeps the header that names its timer. An earlier message in the mailbox may still replace the timer, and

@@ -97,6 +97,49 @@ def test_the_letter_of_a_message_from_the_key_is_counted_until_its_requeue(node,
     assert "letters" not in erase(node, name)
 
 
+def assert_recorded_without_ada(mailer, operator, state):
+    eventually(lambda: mailer.state() == state)
+    history = operator.history()
+    assert history["records"][0]["sender"]["erased"]
+    assert ADA not in str(history) and "Lovelace" not in str(history)
+
+
+@pytest.mark.parametrize("key", ["all", None])
+@pytest.mark.parametrize("failures", [1, 2])
+def test_a_requeued_message_keeps_its_first_sender(node, name, key, failures):
+    mailer, operator = start_mailer(node, name, key)
+    OUTAGES.extend(["down"] * failures)
+    node.actor_named(name, Relay, key=ADA).ask(Relay.greet, mailer.name, key)
+    for count in range(1, failures + 1):
+        eventually(lambda count=count: len(operator.history(outcome="letter")["records"]) == count)
+        if count == failures:
+            operator.pause()
+        operator.requeue()
+    assert erase(node, name) == {"messages": 1}
+    operator.resume()
+    assert_recorded_without_ada(mailer, operator, 2)
+
+
+def test_the_letter_of_a_skipped_message_is_counted_only_for_its_sender(node, name):
+    mailer, operator = start_mailer(node, name, "all")
+    operator.pause()
+    node.actor_named(name, Relay, key=ADA).ask(Relay.greet, mailer.name, "all")
+    operator.skip(key="all")
+    assert erase(node, name) == {"letters": 1}
+    assert "remaining" not in node.actor_operator(name).delete(key="bob", erase=True)
+    operator.requeue()
+    operator.resume()
+    assert_recorded_without_ada(mailer, operator, 2)
+
+
+def test_a_message_for_an_actor_that_does_not_exist_yet_is_counted(node, name):
+    node.actor_named(name, Relay, key=ADA).ask(Relay.greet, f"{name}-mailer", "all")
+    assert erase(node, name) == {"letters": 1}
+    mailer, operator = start_mailer(node, name, "all")
+    node.actor_operator(name).requeue()
+    assert_recorded_without_ada(mailer, operator, 2)
+
+
 def test_an_error_leaves_the_history_of_indirect_callers(node, name):
     with pytest.raises(HandlerFailed, match=ADA):
         node.actor_named(name, Relay, key="outer").ask(Relay.forward, name)
