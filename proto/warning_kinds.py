@@ -172,6 +172,13 @@ DAMAGED: Final = Kind(
     "Restart it if the warning says so, or mend the obstacle that it names.",
 )
 REPAIRED: Final = Kind("repaired", CLUSTER, WARNING, "A node has replaced damaged files.", "Check its disk.")
+ROWS_UNPROTECTED: Final = Kind(
+    "rows_unprotected",
+    CLUSTER,
+    NOTICE,
+    "A node is still adding the protection against damaged pages to the data of an earlier version.",
+    "Wait. If the work has paused, mend the cause that the notice names.",
+)
 
 # -- the node's process ---------------------------------------------------------------------------------------------------------------
 

@@ -340,6 +340,10 @@ class LmdbBuffer(LmdbStore):
     def require_room(self, size: int) -> None:
         self._environment.require_room(size)
 
+    @property
+    def row_tables(self) -> RowTables:
+        return self._rows
+
     def delete_unused_rows(self) -> None:
         """Delete an unfinished or replaced copy of the rows, as a running node does."""
         self._rows.sweep()

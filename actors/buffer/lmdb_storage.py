@@ -16,12 +16,13 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import lmdb
 
 from coterie.actors.buffer.contract import NewState, StaleStorage
-from coterie.actors.buffer.copied_keys import ALWAYS_COPIED, COPIED, CopiedKeys
+from coterie.actors.buffer.copied_keys import CopiedRows
 from coterie.actors.buffer.format import KEY_SHARED, KEY_TABLES, ROW_TABLES, RowsHead, pack_state_with_rows, unpack_rows_head
 from coterie.actors.buffer.page_filling import put_rows
-from coterie.actors.buffer.storage import Row, first_rows
+from coterie.actors.buffer.storage import Row
 from coterie.actors.disk import lmdb_search
-from coterie.actors.disk.lmdb_env import META, LmdbEnvironment, seal, unseal
+from coterie.actors.disk.lmdb_env import DATA_FILE, META, LmdbEnvironment, seal
+from coterie.actors.disk.lmdb_meta import Headers
 from coterie.actors.errors import DiskFull, Overloaded, StorageError
 from coterie.proto.formats import FORMAT_8, FORMAT_9, FORMAT_10, FORMAT_13
 
@@ -32,6 +33,7 @@ T = TypeVar("T")
 
 FILL_BYTES: Final = 2 << 20  # of one transaction of `fill`
 SWEEP_ROWS: Final = 2048  # deleted in one transaction. Dropping a whole table reads it, which would stop all other writes
+COPY_ROWS: Final = 2048  # One transaction copies the keys of this many rows of an earlier format.
 SWEEP_PAUSE: Final = 0.001  # seconds between two of them, so that other writes get the lock
 ROW_OVERHEAD: Final = 100  # bytes that a row counts besides its key and value, for its Python objects
 
@@ -43,6 +45,8 @@ class RowTables:
         self._environment = environment
         self._lock = threading.RLock()  # held while a table changes its role, and during a commit
         self.current: str | None = None
+        self.has_uncopied = False  # This is true while the current table has rows whose keys `copy_earlier` should copy.
+        self.on_uncopied: Callable[[], object] = lambda: None  # It is called after each commit that leaves such rows.
         self._sweeping = threading.Lock()  # held by the thread of `sweep_soon`
         self._yielding: LmdbStorage | None = None
         self._index = 0  # the last command of the stored state
@@ -70,13 +74,10 @@ class RowTables:
 
     def rows(self, transaction: Transaction, head: RowsHead) -> Iterator[Row]:
         """Yield all rows of a state."""
-        copies = CopiedKeys(self._environment, head.table)
         count = 0
-        for key, value in transaction.cursor(db=self._environment.database(head.table)):
+        for row in CopiedRows(self._environment, head.table, transaction).all():
             count += 1
-            body = _body(self._environment, key, value)
-            copies.check_found(transaction, key, value)
-            yield key, body
+            yield row
         if count != head.rows:
             raise self._environment.damaged(f"the shared state has {count} of {head.rows} rows, so it")
 
@@ -129,6 +130,8 @@ class RowTables:
                 storage.burst = self._environment.longest_burst(began)
             self.current = storage.table if storage is not None else None
             self._index = new.head.index
+        if self.has_uncopied:
+            self.on_uncopied()
 
     def put(self, transaction: Transaction, new: NewState) -> None:
         """Write the changed rows of a state, and name their table in its head."""
@@ -136,25 +139,48 @@ class RowTables:
         if not isinstance(new.storage, LmdbStorage):
             return
         table = new.storage.table
-        database = self._environment.database(table)
+        copied = CopiedRows(self._environment, table, transaction)
         for key, value in new.changes:
             if value is None:
-                lmdb_search.delete(self._environment, transaction, database, key)
-                new.storage.copies.remove(transaction, key)
+                copied.delete(key)
         rows = [(key, value) for key, value in new.changes if value is not None]
-        put_rows(transaction.cursor(db=database), rows)
-        self.copy_keys(transaction, new.storage, ((key, seal(key, value)) for key, value in rows if key.startswith(COPIED)))
+        put_rows(transaction.cursor(db=self._environment.database(table)), rows)
+        form = self._format_of(transaction, table)
+        copied.copy(((key, seal(key, value)) for key, value in rows), form)
+        self.has_uncopied = copied.uncopied() is not None
         head = pack_state_with_rows(new.head, RowsHead(table, self._count(transaction, table)))
         transaction.put(KEY_SHARED, seal(KEY_SHARED, head), db=meta)
-        self._environment.raise_format(transaction, self._format_of(transaction, table))
+        self._environment.raise_format(transaction, form)
 
-    def copy_keys(self, transaction: Transaction, storage: LmdbStorage, sealed: Iterable[Row], append: bool = False) -> None:
-        """Copy the keys of stored rows, unless an earlier version could change those."""
-        copied: tuple[bytes, ...] = ALWAYS_COPIED
-        if self._format_of(transaction, storage.table) >= FORMAT_13:
-            self._environment.raise_format(transaction, FORMAT_13)
-            copied = COPIED
-        storage.copies.add(transaction, (row for row in sealed if row[0].startswith(copied)), append)
+    def copy_appended(self, transaction: Transaction, table: str, sealed: Iterable[Row]) -> None:
+        """Copy the keys of rows that fill a new table."""
+        if (form := self._format_of(transaction, table)) >= FORMAT_13:
+            self._environment.raise_format(transaction, form)
+        CopiedRows(self._environment, table, transaction).copy(sealed, form, append=True)
+
+    def uncopied(self) -> tuple[int, int] | None:
+        """See `CopiedRows.uncopied`."""
+        with self._lock, self._environment.read() as transaction:
+            left = None if self.current is None else CopiedRows(self._environment, self.current, transaction).uncopied()
+            self.has_uncopied = left is not None
+            return left
+
+    def copy_earlier(self) -> None:
+        """Copy some keys that an earlier format has stored. Raises DiskFull."""
+        with self._lock:
+            if (table := self.current) is not None and self.uncopied() is not None:
+                self._environment.write(lambda transaction: CopiedRows(self._environment, table, transaction).copy_earlier(COPY_ROWS))
+
+    def check_pages(self) -> None:
+        """Raise Damaged unless the pages of the current table are sound and in use."""
+        environment = self._environment
+        with ExitStack() as pinned:
+            with self._lock, environment.paused():
+                table = self.current or ""
+                transaction = pinned.enter_context(environment.read())
+                headers = Headers(environment.path / DATA_FILE, transaction.stat()["psize"], transaction.id())
+            if problem := headers.problem(table.encode()):
+                raise environment.damaged(f"the table with the rows of the shared state ({problem})")
 
     def _format_of(self, transaction: Transaction, table: str) -> int:
         """Return the format that the rows need. Their lowest keys tell it."""
@@ -206,6 +232,7 @@ class _Read:
 
     def __init__(self, environment: LmdbEnvironment) -> None:
         self.lock = threading.Lock()
+        self.rows: CopiedRows | None = None  # The first use sets it.
         self._context = ExitStack()
         with self.lock:
             self.transaction: Transaction | None = self._context.enter_context(environment.read(self.end))
@@ -223,7 +250,6 @@ class LmdbStorage:
         self._environment = environment
         self._tables = tables
         self.table = table
-        self.copies = CopiedKeys(environment, table)
         self.burst = 0.0
         self._database = environment.database(table)
         self._read: _Read | None = None
@@ -235,52 +261,20 @@ class LmdbStorage:
         return self._tables.current == self.table
 
     def get(self, key: bytes) -> bytes | None:
-        return self._reading(partial(self._get, key))
-
-    def _get(self, key: bytes, transaction: Transaction) -> bytes | None:
-        if (value := lmdb_search.find(self._environment, transaction, self._database, key)) is not None:
-            body = _body(self._environment, key, value)
-            self.copies.check_found(transaction, key, value)
-            return body
-        self.copies.check_absent(transaction, key)
-        return None
+        return self._reading(lambda rows: rows.get(key))
 
     def range(self, low: bytes, high: bytes, most: int, reverse: bool = False) -> list[Row]:
-        return self._reading(partial(self._range, low, high, most, reverse)) if low < high else []
+        return self._reading(lambda rows: rows.range(low, high, most, reverse)) if low < high else []
 
-    def _range(self, low: bytes, high: bytes, most: int, reverse: bool, transaction: Transaction) -> list[Row]:
-        rows = first_rows(self._between(transaction, low, high, reverse), most)
-        if rows and reverse:  # the answer says nothing about the keys beyond its last row
-            low = rows[-1][0]
-        elif rows:
-            high = rows[-1][0]
-        self.copies.check_range(transaction, low, high, rows)
-        return rows
-
-    def _between(self, transaction: Transaction, low: bytes, high: bytes, reverse: bool) -> Iterator[Row]:
-        cursor = transaction.cursor(self._database)
-        found = lmdb_search.seek_below(self._environment, cursor, high) if reverse else lmdb_search.seek(self._environment, cursor, low)
-        if not found:
-            return
-        previous = high if reverse else b""
-        for key, value in cursor.iterprev() if reverse else cursor.iternext():
-            body = _body(self._environment, key, value)  # first, since a damaged key must not end the range
-            if key >= previous if reverse else key <= previous:
-                raise self._environment.damaged("the order of its keys")
-            if not low <= key < high:
-                return
-            self.copies.check_found(transaction, key, value)
-            previous = key
-            yield key, body
-
-    def _reading(self, work: Callable[[Transaction], T]) -> T:
+    def _reading(self, work: Callable[[CopiedRows], T]) -> T:
         while True:
             read = self._read
             if read is not None:
                 with read.lock:
                     if read.transaction is not None:
                         try:
-                            return work(read.transaction)
+                            read.rows = read.rows or CopiedRows(self._environment, self.table, read.transaction)
+                            return work(read.rows)
                         except lmdb.Error as error:
                             raise self._environment.failure("reading failed", error) from error
             self._check_open()
@@ -315,7 +309,7 @@ class LmdbStorage:
         _, added = transaction.cursor(self._database).putmulti(sealed, append=True)
         if added != len(sealed):
             raise ValueError("the keys of the rows don't rise")
-        self._tables.copy_keys(transaction, self, sealed, append=True)
+        self._tables.copy_appended(transaction, self.table, sealed)
 
     def close(self) -> None:
         self._closed = True
@@ -325,10 +319,3 @@ class LmdbStorage:
     def _check_open(self) -> None:
         if self._closed:
             raise StorageError("the storage of the shared state is closed")
-
-
-def _body(environment: LmdbEnvironment, key: bytes, value: bytes) -> bytes:
-    body = unseal(key, value)
-    if body is None:
-        raise environment.damaged("a row of the shared state (its checksum does not match)")
-    return body

@@ -65,10 +65,11 @@ from coterie.node.interop import Interop
 from coterie.node.maintenance.findings import Finding
 from coterie.node.maintenance.live_check import check_running
 from coterie.node.maintenance.live_steps import BUFFER, LOG
+from coterie.node.maintenance.protection import Protection
 from coterie.node.maintenance.repair import describe_damage, open_stores
 from coterie.node.maintenance.routine_check import RoutineCheck
 from coterie.node.maintenance.stores import BACKLOG, leave_second_cluster, note_crash, note_damage, read_entries, set_mark
-from coterie.node.messages import DamageFound, DamageSuspected, LeaderReported, MembershipChanged, QuorumFileFailed, RaftChanged
+from coterie.node.messages import DamageFound, DamageSuspected, LeaderReported, MembershipChanged, QuorumFileFailed, RaftChanged, SetProblem
 from coterie.node.metrics.metrics import Metrics
 from coterie.node.operations.http_paths import feature_paths
 from coterie.node.peers import Peers
@@ -205,6 +206,7 @@ class Components:
             self.stores["raft"].report_damage(lambda error: self._supervisor.send(DamageFound(LOG, str(error))))
             self.stores["buffer"].report_damage(lambda error: self._supervisor.send(DamageFound(BUFFER, str(error))))
         self._open_routine_check()
+        self._open_protection(buffer)
         for handler, ours in start_handlers(config.app_handlers):
             self.app_handlers.append(handler)
             if ours:
@@ -266,6 +268,18 @@ class Components:
         )
         check.start(self.config.node_id)
         self._closing.append(check.close)
+
+    def _open_protection(self, buffer: ReplicationBuffer) -> None:
+        if self.data_path is None or not isinstance(buffer, LmdbBuffer):
+            return
+
+        def show(notice: StatusWarning) -> None:
+            self._supervisor.send(SetProblem("rows_unprotected", notice))
+
+        protection = Protection(self.config.node_id, self.data_path, buffer, self._report_finding, show)
+        buffer.row_tables.on_uncopied = protection.start
+        protection.start()
+        self._closing.append(protection.close)
 
     def _report_finding(self, finding: Finding) -> None:
         if finding.may_be_bug:

@@ -38,6 +38,7 @@ from coterie.proto.formats import FORMAT_8
 from coterie.proto.status_warnings import NO_WARNING, StatusWarning
 from coterie.state.commits import REFUSE_WEIGHT, RETRY_SHARE, Commit, CommitSize, stored_state
 from coterie.state.core import StateCore, StateCoreMessage, may_wait
+from coterie.state.durable.table import FORMAT_MARKS
 from coterie.state.limits import SetLimits
 from coterie.state.messages import ProcessEnded, RenewLease, StateCommand, StateRead, StoreState
 from coterie.state.ports import Ports
@@ -418,7 +419,8 @@ class StateActor(Actor[StateMessage]):
         if state.format < FORMAT_8 or self._committing or self._busy or self._snapshots.storing or self._progress.error is not None:
             return math.inf
         storage = state.tables.storage
-        if storage is not None and storage.current and state.weight < self._commit_size.weight and not self._snapshots.error:
+        is_due = state.weight >= self._commit_size.weight or FORMAT_MARKS.letter in state.tables.changed  # A new format may protect rows.
+        if storage is not None and storage.current and not is_due and not self._snapshots.error:
             return math.inf
         return self._commit_after
 

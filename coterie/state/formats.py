@@ -3,7 +3,7 @@
 All nodes must apply each command by the same rules. So new rules begin at one command, which the leader proposes when they are wanted
 and no member runs an earlier version: `UpgradeTasks` for format 6, `SetTaskPolicy` for 7, and `SetLimits` for 8.
 Format 9 changes no rule, so it begins with the first actor, whose own node checks the versions. So do later formats with the
-first command that needs them, unless the leader has begun them earlier with a `BeginFormat`.
+first command that needs them, unless the leader has begun them earlier with a `BeginFormat`. Format 14 begins without an actor too.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from coterie.actors.errors import IF_BUSY, CoterieError, Indeterminate, InvalidR
 from coterie.actors.replication.formats import upgrade_first
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
-from coterie.proto.formats import FORMAT_5, FORMAT_6, FORMAT_7, FORMAT_8, FORMAT_9, NEWEST_FORMAT
+from coterie.proto.formats import FORMAT_5, FORMAT_6, FORMAT_7, FORMAT_8, FORMAT_9, FORMAT_14, NEWEST_FORMAT
 from coterie.state.durable.commands import BEGIN_FORMAT, BeginFormat
 from coterie.state.limits import SetLimits
 from coterie.state.messages import StateCommand
@@ -96,8 +96,13 @@ class TaskFormat:
             for form in range(NEWEST_FORMAT, self.state.format, -1):
                 if not topology.lacking(form):
                     return BEGIN_FORMAT[form]()
+        if self.state.format >= FORMAT_8 and self.state.limits != self._limits:
+            return self._limits
         if self.state.format >= FORMAT_8:
-            return self._limits if self.state.limits != self._limits else None
+            # Without actors, the formats 9 to 13 bring nothing. Format 14 protects the rows of tasks, stores and maps.
+            are_all_known = topology.servers <= {*topology.makes, self._node}
+            may_protect = self.state.format == FORMAT_8 and are_all_known and not topology.lacking(FORMAT_14)
+            return BEGIN_FORMAT[FORMAT_14]() if may_protect else None
         if not (tasks.used or tasks.wanted) or topology.lacking(FORMAT_6) or self._unknown:
             return None
         if topology.lacking(FORMAT_7):

@@ -17,6 +17,7 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 import msgspec
 from sortedcontainers import SortedList
 
+from coterie.actors.buffer.dispensable import DISPENSABLE
 from coterie.actors.buffer.storage import Row, RowChange, Storage, rows_between
 from coterie.actors.errors import StorageError
 from coterie.moved import pickled_as_in_0_10
@@ -71,6 +72,8 @@ class Table(Generic[V]):
         self._count = stored
         self._rows: dict[bytes, bytes] = {}  # the uncommitted rows, and a window of the first stored ones
         self._is_ordered = kind.ordered
+        # The storage leaves out the damaged rows of such a table, so `_count` may differ from the rows that a read finds.
+        self.is_dispensable = prefix.startswith(DISPENSABLE)
         self._keys: SortedList | None = None  # of `_rows`. Most tables get from one commit to the next without a read that needs them
         # The storage is outdated for the keys of these two. The value says whether the key was present before its first change.
         self._changed: dict[bytes, bool] = {}
@@ -92,6 +95,10 @@ class Table(Generic[V]):
 
     def __len__(self) -> int:
         return self._count
+
+    def count_readable(self) -> int:
+        """Like `len`, but return 0 if only damaged dispensable rows are left."""
+        return 0 if self.is_dispensable and self.first() is None else self._count
 
     def __iter__(self) -> Iterator[V]:
         return (value for _, value in self.items())
@@ -116,7 +123,8 @@ class Table(Generic[V]):
         data = self._rows.pop(key, None)
         if data is not None and self._keys is not None:
             self._keys.remove(key)
-        self._count -= 1
+        if self._count or not self.is_dispensable:
+            self._count -= 1
         tables = self._tables
         if (was_present := self._changed.get(key)) is None:
             self._changed[key] = True
@@ -162,7 +170,12 @@ class Table(Generic[V]):
         """Return the value of the lowest key. Don't change it, since it is cached."""
         if not self._count:
             return None
-        data = self._rows[self._first_key()]
+        try:
+            data = self._rows[self._first_key()]
+        except BrokenReference:
+            if self.is_dispensable:
+                return None
+            raise
         if self._first is None or self._first[0] is not data:
             self._first = data, self._decode(data)
         return self._first[1]
@@ -219,7 +232,7 @@ class Table(Generic[V]):
     def _stored(self, low: bytes, high: bytes, reverse: bool) -> Iterator[Row]:
         """Yield the rows of a range that only the storage has."""
         low = max(low, self._complete)
-        if low < high and self._count > len(self._rows):
+        if low < high and (self._count > len(self._rows) or self.is_dispensable):
             yield from self._valid(rows_between(self._storage, self.prefix + low, self.prefix + high, reverse))
 
     def _extend_window(self) -> None:

@@ -9,7 +9,7 @@ import signal
 from collections.abc import Iterator
 from typing import Final
 
-from coterie.actors.buffer.copied_keys import COPIED, is_outdated
+from coterie.actors.buffer.copied_keys import COMPLETE, KEY_PROGRESS, is_outdated
 from coterie.actors.buffer.format import KEY_SHARED, KEY_TABLES, unpack_rows_head
 from coterie.actors.disk import lmdb_meta
 from coterie.actors.disk.lmdb_env import DATA_FILE, META, unseal
@@ -68,8 +68,9 @@ def _check_copies(view: LmdbView, report: Reporter) -> None:
     if state is None or (head := unpack_rows_head(state)) is None:
         return
     copies = KEY_TABLES[head.table]
-    has_outdated = any(is_outdated(key, value, view.get(copies, key)) for key, value in view.rows(head.table) if key.startswith(COPIED))
-    if has_outdated or any(view.get(head.table, key) is None for key in view.keys(copies)):
+    is_complete = view.get(copies, KEY_PROGRESS) == COMPLETE
+    has_outdated = any(is_outdated(key, value, view.get(copies, key), is_complete) for key, value in view.rows(head.table))
+    if has_outdated or any(key != KEY_PROGRESS and view.get(head.table, key) is None for key in view.keys(copies)):
         report.damage("tree", f"the tables {head.table!r} and {copies!r} contradict each other")
 
 

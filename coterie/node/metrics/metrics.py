@@ -45,6 +45,7 @@ PROBLEMS: Final = (
     "damaged",
     "repaired",
     "rule_failed",
+    "rows_unprotected",
 )  # the kinds of `coterie_problem`
 UNFIT: Final = ("disk_full", "disk_stalled", "damaged", "unreachable", "cut_off")  # the causes of `coterie_unfit`
 

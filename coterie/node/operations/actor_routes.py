@@ -36,7 +36,7 @@ from coterie.proto.packing import pack
 from coterie.proto.untrusted import decode_base64, dump_json, shown
 from coterie.state.commands import Command, Refused, Stepped, decode_result
 from coterie.state.durable import call_queries, history_queries, path_queries, row_queries, wait_queries
-from coterie.state.durable.commands import MAX_SIGNAL, METHOD, ChangeKey, DismissLetters, ticket_of, unknown_actor
+from coterie.state.durable.commands import MAX_SIGNAL, METHOD, ChangeKey, DeleteActor, DismissLetters, ticket_of, unknown_actor
 from coterie.state.durable.key_queries import decode_key, decode_key_details
 from coterie.state.durable.letter_queries import LetterList, decode_letters
 from coterie.state.durable.repairs import (
@@ -269,6 +269,16 @@ def _as_text(row: int | str | None) -> str | None:
 
 def _one_command(operation: Operation, node: Node, document: Document) -> Procedure[Document]:
     return operation.answer((yield node.send(operation.parse(document))))
+
+
+def _delete(node: Node, document: Document) -> Procedure[Document]:
+    command = DeleteActor(actor_name(document))
+    if (yield from node.format()) >= FORMAT_14:
+        applied: Applied = yield node.send(request(command._replace(history="some")))
+        if not isinstance(decode_result(applied.result), Stepped):
+            return actors_api.deleted_document(applied)
+        command = command._replace(history="rest")
+    return actors_api.deleted_document((yield node.send(request(command))))
 
 
 def _erase(node: Node, document: Document) -> Procedure[Document]:
@@ -532,6 +542,7 @@ READS: Final[dict[str, Route]] = {
 TOTALS: Final = ("actor-methods",)  # the reads without keys and values, which HTTP allows to the role `read`
 CHANGES: Final[dict[str, Route]] = {
     **{name: partial(_one_command, operation) for name, operation in actors_api.ACTOR_OPERATIONS.items()},
+    "delete-actor": _delete,
     "import-keys": _import,
     "erase-key": _erase,
     "erase-rows": _erase_rows,

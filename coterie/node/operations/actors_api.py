@@ -27,7 +27,6 @@ from coterie.state.durable.commands import (
     METHOD,
     NO_STATE,
     ChangeKey,
-    DeleteActor,
     ReplaceState,
     cron_in,
     decode_actor,
@@ -318,7 +317,7 @@ def deleted_key_document(applied: Applied) -> Document:
     return {"deleted": revision_of(applied) > 0}
 
 
-def _deleted(applied: Applied) -> Document:
+def deleted_document(applied: Applied) -> Document:
     if isinstance(result := decode_result(applied.result), Counted):
         return {"deleted": False, "left": result.count}
     return {"deleted": revision_of(applied) > 0, "left": 0}
@@ -326,7 +325,6 @@ def _deleted(applied: Applied) -> Document:
 
 ACTOR_OPERATIONS: Final[dict[str, Operation]] = {
     "replace-actor": Operation(Role.OPERATE, _replace, _replaced, refusal_document),
-    "delete-actor": Operation(Role.OPERATE, lambda document: request(DeleteActor(actor_name(document))), _deleted, refusal_document),
     "replace-key": Operation(Role.OPERATE, _replace_key, _replaced, refusal_document),
     "delete-key": Operation(Role.OPERATE, _delete_key, deleted_key_document, refusal_document),
 }

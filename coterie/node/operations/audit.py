@@ -15,7 +15,7 @@ from coterie.state.messages import StateBatch, StateCommand
 from coterie.transport.logs import Log
 
 _DATA: Final = frozenset({"put", "delete"})  # these write the application's data, which is no act of an operator
-_LEFT_OUT: Final = frozenset({"time", "action", "step_bytes"})  # these add nothing to the log record and the route
+_LEFT_OUT: Final = frozenset({"time", "action", "step_bytes", "history"})  # these add nothing to the log record and the route
 # A key of an actor is often personal data, which must not outlast its deletion.
 _WITH_KEYS: Final = frozenset({"change_key", *ops_in(repairs)})
 

@@ -907,6 +907,9 @@ class DeleteActor(NamedTuple):
 
     actor: Name
     step_bytes: Number = 1 << 20
+    # From format 14 on, "some" never deletes the actor itself, and returns Stepped once the history is gone. Only then send "rest", which
+    # also removes the few rows that another replica may have left.
+    history: Literal["", "some", "rest"] = ""
 
 
 @declare("dismiss_letters", since=FORMAT_10, role=Role.OPERATE, effect=Effect.MAINTAINS)

@@ -131,7 +131,7 @@ def answer(table: ActorTable, query: HistoryQuery, wall: float) -> HistoryPage:
         last = place
         copies = list(group)
         size += sum(len(pack(record)) for _, record in copies)
-        live = [record for source, record in copies if not rows.has_expired(source, record, wall * 1000)]
+        live = [record for source, record in copies if record.kind and not rows.has_expired(source, record, wall * 1000)]
         if live and query.matches(best := max(live, key=lambda record: record.has_values)):
             page.records.append(best)
     return page
@@ -146,7 +146,7 @@ def _candidates(rows: HistoryRows, query: HistoryQuery) -> Iterator[tuple[Table[
 
     if query.key:
         digest = text_key(query.key)
-        yield from (rows.indexed(row) for row, _ in rows.index.items(digest + query.low, digest + query.high, reverse))
+        yield from filter(None, (rows.indexed(row) for row, _ in rows.index.items(digest + query.low, digest + query.high, reverse)))
     elif query.only_suspects or query.only_warned:
         for table, copy in scan(rows.suspects):
             yield table, copy

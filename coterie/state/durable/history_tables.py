@@ -69,7 +69,8 @@ class Record(msgspec.Struct, array_like=True, frozen=True, gc=False):
     at: int  # The Unix time of the record's commit, in milliseconds.
     number: int
     key: str
-    kind: str  # The kind is "ask", "tell", "record" (from a topic) or "operator".
+    # The kind is "ask", "tell", "record" (from a topic) or "operator". It is "" if a snapshot has replaced a damaged record.
+    kind: str
     outcome: str
     label: str = ""
     call: str = ""
@@ -207,12 +208,15 @@ class HistoryRows:
     def first_sender(self, key: str, call: str) -> Sender | None:
         """Return the key that has sent the message of a dead letter, if a record says so."""
         for row in self._rows_of(self._digest_of_message(key, call), 1):
-            return self.indexed(row)[1].sender
+            if (found := self.indexed(row)) is not None:
+                return found[1].sender
         return None
 
-    def indexed(self, row: bytes) -> tuple[Table[Record], Record]:
+    def indexed(self, row: bytes) -> tuple[Table[Record], Record] | None:
+        """Return the record for a row of the index, or None if damage has taken it."""
         table = self.suspects if row[-1] else self.records
-        return table, table[row[DIGEST_BYTES:-1]]
+        record = table.get(row[DIGEST_BYTES:-1])
+        return None if record is None else (table, record)
 
     # -- removal ----------------------------------------------------------------------------------------------------------------
 
@@ -247,7 +251,16 @@ class HistoryRows:
         for table in (self.records, self.suspects):
             for record in list(islice(table, most)):
                 self._remove(table, record)
-        return len(self.records) + len(self.suspects)
+        return self.records.count_readable() + self.suspects.count_readable()
+
+    def drop_rows(self, most: int) -> int:
+        """Like `drop_some`, but also remove the drafts and the rest of the index."""
+        if left := self.drop_some(most):
+            return left
+        for table in (self.drafts, self.index):
+            for row in [row for row, _ in islice(table.items(), most)]:
+                table.remove(row)
+        return self.drafts.count_readable() + self.index.count_readable()
 
     def erase(self, party: Party, quotes: Callable[[str], bool], most: int) -> int:
         """Remove a key's records and traces. Returns the rest of `most`."""
@@ -256,14 +269,23 @@ class HistoryRows:
             for row in [row for row, _ in self.drafts.items(own, own + END)]:
                 self.drafts.remove(row)
             for row in self._rows_of(own, most):
-                self._remove(*self.indexed(row))
+                self._take(row)
                 most -= 1
         for row in self._rows_of(text_key(*party), most):
-            table, record = self.indexed(row)
-            self._remove(table, record)
-            self._add(table, _without_key(without_values(record), party, quotes))
+            if (found := self._take(row)) is not None:
+                table, record = found
+                self._add(table, _without_key(without_values(record), party, quotes))
             most -= 1
         return most
+
+    def _take(self, row: bytes) -> tuple[Table[Record], Record] | None:
+        """Remove a row of the index with its record, and return that like `indexed`."""
+        found = self.indexed(row)
+        if found is not None and row in self._footprint(*found)[0]:
+            self._remove(*found)
+            return found
+        self.index.remove(row)
+        return None
 
     def erase_in(self, table: Table[Record], record: Record, party: Party, quotes: Callable[[str], bool]) -> None:
         """Erase a key from one record without the index, and from the record's errors."""

@@ -15,7 +15,7 @@ from coterie.actors.handler_messages import REQUEUED
 from coterie.proto.formats import FORMAT_10, FORMAT_11, FORMAT_12, FORMAT_13, FORMAT_14
 from coterie.proto.record_batch import IDENTITY_HEADER, KEY_HEADER
 from coterie.state import positions
-from coterie.state.commands import NOTHING, Counted, Declined, Delete, Done, MovePositions, PutKey, Refused, Result, Taken
+from coterie.state.commands import NOTHING, Counted, Declined, Delete, Done, MovePositions, PutKey, Refused, Result, Stepped, Taken
 from coterie.state.durable import key_tables as key_rows
 from coterie.state.durable import user_rows
 from coterie.state.durable.asks import Asks, Origin, Party
@@ -89,7 +89,7 @@ class Ordered(NamedTuple):
 ActorChange = OutputChange | Ordered | MailArrived | KeysGranted
 
 # This table has a row for each format from 10 on that has begun. The storage learns its format from these rows.
-_MARK: Final = Kind[int](b"A", scope=Scope.ALL_ACTORS, salvage=REBUILT)
+FORMAT_MARKS: Final = Kind[int](b"A", scope=Scope.ALL_ACTORS, salvage=REBUILT)
 # This table maps the name of each actor to its state, or to b"" if it has none.
 NAMED_STATES: Final = Kind[bytes](b"S", scope=Scope.ALL_ACTORS, salvage=REBUILT)
 
@@ -115,7 +115,7 @@ class ActorTable(dict[str, ActorRecord]):
         self._locks = locks
         self.tables = tables
         self._changed = changed
-        self.marks = tables.open(_MARK)
+        self.marks = tables.open(FORMAT_MARKS)
         self.states = tables.open(NAMED_STATES)
         self.mailboxes: dict[str, Mailbox] = {}
         self.asks = Asks(tables, self, changed)
@@ -764,10 +764,10 @@ class ActorTable(dict[str, ActorRecord]):
         count = 0
         size = 0
         for table in tables:
-            while table and count < DELETE_STEP and size <= most_bytes:
+            while table.count_readable() and count < DELETE_STEP and size <= most_bytes:
                 size += table.remove_first()
                 count += 1
-        return sum(map(len, tables))
+        return sum(table.count_readable() for table in tables)
 
     def _drop_keys(self, keys: Keys) -> int:
         """Remove some keys of a class that is being deleted, and count the rest."""
@@ -775,6 +775,20 @@ class ActorTable(dict[str, ActorRecord]):
         if keys.rows.user.retired:  # The next delete command may never come, so a review must sweep the deleted rows.
             self.unreviewed.add(keys.record.name)
         return left
+
+    def _drop_history(self, command: DeleteActor) -> Result | None:
+        """Remove rows of a deleted actor's history. Returns None if the deletion goes on."""
+        history = self.histories[command.actor]
+        if not command.history:
+            left = history.drop_some(DELETE_STEP)
+            return Counted(left) if left else None
+        # Damage may have taken rows from one replica's history. So the command says whether the actor ends, and their number doesn't.
+        left = history.drop_rows(DELETE_STEP)
+        if command.history == "some":
+            return Counted(left) if left else Stepped({})
+        while left:
+            left = history.drop_rows(DELETE_STEP)
+        return None
 
     def delete(self, command: DeleteActor, index: int) -> Result:
         name = command.actor
@@ -796,8 +810,8 @@ class ActorTable(dict[str, ActorRecord]):
         self.timers[name].forget_failed(None, DELETE_STEP)
         if left := self.journals.drop_some(name) + self.open_letters.drop_some(name) + len(self.timers[name].failed):
             return Counted(left)
-        if left := self.histories[name].drop_some(DELETE_STEP):
-            return Counted(left)
+        if (unfinished := self._drop_history(command)) is not None:
+            return unfinished
         if self.format >= FORMAT_13 and (left := self._drop_other_rows(name, command.step_bytes)):
             return Counted(left)
         self.states.remove(text_key(name))

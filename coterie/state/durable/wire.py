@@ -15,6 +15,7 @@ from coterie.state.declarations import DECLARED
 from coterie.state.durable.commands import (
     MAX_DATA,
     Checkpoint,
+    DeleteActor,
     KeyCommit,
     KeyCommits,
     RegisterActor,
@@ -30,8 +31,9 @@ _APPENDED: Final[dict[int, dict[type[Any], str]]] = {
     FORMAT_11: {Checkpoint: "retry", KeyCommit: "notes", KeyCommits: "waiting_methods"},
     FORMAT_12: {SendMail: "ask_limits", SkipMessage: "message"},
     FORMAT_13: {Checkpoint: "reads", ImportKeys: "shelves", KeyCommit: "rows", KeyCommits: "reads"},
+    FORMAT_14: {DeleteActor: "history"},
 }
-_LAST_WITH_FIELDS: Final = max(_APPENDED)
+_LAST_WITH_FIELDS: Final = max(form for form, fields in _APPENDED.items() if KeyCommit in fields)
 _FIELDS_IN_9: Final[dict[type[Any], int]] = {RegisterActor: 3, SendMail: 4, Checkpoint: 16}
 _FORMAT_OF: Final = {version: form for form, version in VERSIONS.items() if form >= FORMAT_9}
 _decoder: Final[Callable[[Any], msgspec.msgpack.Decoder[Any]]] = cache(msgspec.msgpack.Decoder)

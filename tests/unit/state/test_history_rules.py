@@ -4,12 +4,13 @@ from types import SimpleNamespace
 
 import pytest
 
+from coterie.actors.buffer.storage import DISPENSABLE
 from coterie.actors.runtime.futures import succeeded
-from coterie.state.commands import Done
-from coterie.state.durable import history_queries
+from coterie.state.commands import Counted, Done, Stepped
+from coterie.state.durable import history_queries, table
 from coterie.state.durable.commands import KEPT_STEPS, DeleteActor, ExpireRows, Notes, Run, Step
 from coterie.state.durable.operations import AWAITS_OUTBOX
-from coterie.state.durable.repairs import EraseTraces
+from coterie.state.durable.repairs import EraseMentions, EraseTraces
 from coterie.state.durable.upkeep import TimerFiring
 from coterie.state.table_kinds import Scope
 from tests.support.cores.keys import Replica
@@ -111,6 +112,31 @@ def test_an_erasure_takes_steps_and_a_deleted_class_leaves_nothing(carts):
     carts.leave("w")
     assert isinstance(carts.do(DeleteActor("cart")), Done)
     assert carts.state.tables.with_rows(Scope.ACTOR) == []
+
+
+@pytest.mark.parametrize("letters", DISPENSABLE)
+def test_a_lost_row_of_a_history_changes_no_other_decision(letters, monkeypatch):
+    monkeypatch.setattr(table, "DELETE_STEP", 2)
+    intact, damaged = replicas = Recording("restart"), Recording("restart")
+    for carts in replicas:
+        carts.finish(*"abc", findings=("twice",))
+        carts.send("d")
+        seq = carts.state.actors.numbered
+        carts.work("w", carts.step("d", runs=(Run("stopped", "", seq, seq, 1, 0.1),), handled=0, ending=""), history=DAY)
+    storage = damaged.state.tables.storage
+    storage.change([(key, None) for key, _ in storage.range(letters, letters + b"\xff", 3)])
+    for carts in replicas:
+        carts.handle("d")
+        assert carts.do(EraseTraces("cart", "a", AWAITS_OUTBOX + 1)).counts == carts.do(EraseMentions("cart", "a")).counts == {}
+        assert "a" not in dict(carts.recorded()) and not carts.recorded(key="a")
+        carts.leave("w")
+    step = DeleteActor("cart", history="some")
+    while isinstance(result := damaged.do(step), Counted):
+        intact.do(step)
+    intact.do(step)
+    assert result == Stepped({})
+    assert intact.do(step._replace(history="rest")) == damaged.do(step._replace(history="rest")) == Done(intact.state.revision)
+    assert intact.state.digest() == damaged.state.digest()
 
 
 def test_steps_that_never_ran_displace_no_repeat():

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from coterie.actors.buffer import format as layout
 from coterie.actors.buffer.contract import BufferWrite, StoredBatch, TopicState, Trim
-from coterie.actors.buffer.copied_keys import is_outdated
+from coterie.actors.buffer.copied_keys import COMPLETE, KEY_PROGRESS, is_outdated
 from coterie.actors.buffer.lmdb_buffer import LAYOUT, STATES, LmdbBuffer
 from coterie.actors.buffer.storage import Row, first_rows
 from coterie.actors.disk.lmdb_env import META, Identity, LmdbEnvironment, seal
@@ -42,8 +42,10 @@ class OldBuffer(Source):
     def latest_rows(self, table: str) -> Iterator[Row]:
         """Yield the intact rows of the shared state, and refuse outdated ones."""
         is_sound = self._view.has_sound_pages(table)  # then the copies may be what is damaged, so we don't read them
+        copy_of = partial(self._view.get, layout.KEY_TABLES[table])
+        is_complete = not is_sound and copy_of(KEY_PROGRESS) == COMPLETE
         for key, body in self.rows(table):
-            if not is_sound and is_outdated(key, seal(key, body), self._view.get(layout.KEY_TABLES[table], key)):
+            if not is_sound and is_outdated(key, seal(key, body), copy_of(key), is_complete):
                 raise Unsalvageable(f"{self.path}: the pages of the table {table!r} lead to an outdated row")
             yield key, body
 
