@@ -423,6 +423,7 @@ class ClusterStatus:
         jobs: All jobs, as the node that received the request knows them.
         tasks: The queue of each task, sorted by name.
         notices: Past events that leave nothing to wait for, such as the restart of a killed node. Each stays for 15 minutes.
+            The progress of work in the background is a notice too.
         cache: The cache. None if a node of an older version has answered.
         broadcasts: The nodes that have used broadcasts. Only the leader knows the others, a second late.
         stores: The 100 largest stores, and then the sum of the rest as "(other stores)". None if a node of an older version has answered.
