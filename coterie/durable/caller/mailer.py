@@ -13,6 +13,7 @@ from functools import partial
 from typing import Final
 
 import attrs
+import pykka
 
 from coterie.actors.errors import (
     AlreadyApplied,
@@ -24,6 +25,7 @@ from coterie.actors.errors import (
     NotLeader,
     Overloaded,
     SessionExpired,
+    StorageError,
     VersionMismatch,
     describe,
     late_error,
@@ -367,6 +369,9 @@ class Mailer:
             result = NoQuorum(f"the actor {actor!r} is not registered yet; nothing was sent") if expected else InvalidRequest(result.text)
         if isinstance(result, NotLeader):  # `NotLeader` becomes `NoQuorum`, because the caller of an address can't choose another node.
             result = NoQuorum("no leader is known, so the latest attempt was not sent; retry when one is elected")
+        # A node that has found damage answers like this until its process ends. The next process repairs the files, and gets the message.
+        if isinstance(result, (StorageError, pykka.ActorDeadError)):
+            result = NoQuorum(f"the latest attempt was not sent, because the node has failed: {result}")
         if isinstance(result, BaseException):
             self._not_stored(lane, calls, result)
             return

@@ -1,8 +1,9 @@
 """An address raises only the errors that it documents."""
 
+import pykka
 import pytest
 
-from coterie import DeadlineExceeded, NoQuorum, NotLeader
+from coterie import DeadlineExceeded, NoQuorum, NotLeader, StorageError
 from coterie.actors.messages import Applied
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.futures import succeeded
@@ -30,6 +31,29 @@ def test_a_call_that_ends_during_an_election_raises_no_quorum(deadline):
     mailer.flush()
     with pytest.raises(NoQuorum, match="not sent"):
         call.reply.get(timeout=0)
+
+
+@pytest.mark.parametrize("failure", [StorageError("the buffer is damaged"), pykka.ActorDeadError("state is stopped")])
+@pytest.mark.parametrize("repaired_at", [5.0, 20.0], ids=["in time", "too late"])
+def test_a_message_waits_for_the_repair_of_its_node(failure, repaired_at):
+    def ask(_):
+        if now >= repaired_at:
+            return succeeded(Applied(0, encode_result(Done(1))))
+        refusal = LightFuture()
+        refusal.fail(failure)
+        return refusal
+
+    now = 0.0
+    mailer = Mailer(HolderPorts(lambda: now, ask, lambda future, callback: callback(future)))
+    call = Call("billing", mail_of("billing", 1, "id"), 10.0, LightFuture())
+    mailer.add(call)
+    for now in 0.0, 1.0, 5.0, 9.9:  # noqa: B007 - the mailer's clock reads it
+        mailer.flush()
+    if repaired_at < call.deadline:
+        assert call.reply.get(timeout=0) is None
+    else:
+        with pytest.raises(NoQuorum, match=f"not sent.*{failure}"):
+            call.reply.get(timeout=0)
 
 
 def test_a_backlog_learns_that_the_quorum_was_lost_after_its_first_command():
