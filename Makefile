@@ -21,7 +21,7 @@ LOWEST_TESTS := tests/features $(addprefix tests/unit/,actors/buffer actors/conf
 NOT_LOWEST := --ignore=tests/unit/test_docs.py
 
 .DEFAULT_GOAL := help
-.PHONY: help install test lint types contracts quick rest alone lowest lowest-install newest newest-install peers integration release long sim chaos chaos-actors chaos-examples chaos-tasks chaos-celery chaos-full chaos-damage chaos-replicas chaos-clients chaos-deploys compose-files containers stress failover calm endurance bench demo wheel package docs reference screenshots proto clean
+.PHONY: help install test lint types contracts quick rest alone lowest lowest-install newest newest-install peers integration release long sim chaos chaos-actors chaos-examples chaos-tasks chaos-celery chaos-full chaos-damage chaos-bits chaos-replicas chaos-clients chaos-deploys compose-files containers stress failover calm endurance bench demo wheel package docs reference screenshots proto clean
 
 help:
 	@echo "make test       linter, type checker, import contracts and the quick tests (creates the environment first)"
@@ -153,6 +153,9 @@ chaos-tasks: install
 
 chaos-damage: install
 	$(BIN)/python -m tests.chaos.damage
+
+chaos-bits: install
+	$(BIN)/python -m tests.chaos.damage.sweep
 
 chaos-clients: install
 	$(BIN)/python -m tests.chaos.remote

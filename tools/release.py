@@ -165,6 +165,7 @@ PARTS: Final = (
     module("chaos-full/faults", "tests.chaos.full"),
     *(module(f"chaos-full/{version}", f"tests.chaos.full --upgrade {version}", history) for version in ("0.4.0", "0.5.0", "0.6.0")),
     module("chaos-damage", "tests.chaos.damage"),
+    module("chaos-bits", "tests.chaos.damage.sweep", history),
     module("chaos-clients", "tests.chaos.remote", root),
     module("chaos-replicas", "tests.chaos.replicas", root),
     module("chaos-deploys", "tests.chaos.deploys"),

@@ -85,6 +85,7 @@ from coterie.actors.buffer.lmdb_storage import RowTables
 from coterie.actors.buffer.storage import Storage
 from coterie.actors.disk import lmdb_search
 from coterie.actors.disk.lmdb_env import META, Layout, LmdbEnvironment, LmdbStore, seal
+from coterie.actors.disk.lmdb_meta import Reach
 from coterie.actors.errors import DiskFull
 from coterie.proto.command import COMMANDS_TOPIC, STATE_TOPIC
 from coterie.proto.formats import FORMAT_2, FORMAT_3, FORMAT_4, NEWEST_FORMAT
@@ -103,6 +104,7 @@ LAYOUT: Final = Layout(
     databases=("topics", "batches", "dedupe"),
     later=("blocks", "results"),
     optional=("shared", *ROW_TABLES, *KEY_TABLES.values()),
+    large={"batches": Reach.BRANCHES, **dict.fromkeys((*ROW_TABLES, *KEY_TABLES.values()), Reach.NOTHING)},
     metasync=False,
     remedy=(
         "start the node again if it has stopped, and follow `coterie status`. If that fails and the others have a quorum, "
@@ -218,7 +220,7 @@ class LmdbBuffer(LmdbStore):
                 return []
             if seq < state.first_seq:
                 raise Gap(topic, seq, state.first_seq)
-            return self._read_from(transaction, topic, topic_id, seq, max_bytes, max_batches)
+            return _first_batches(self._stored(transaction, topic, topic_id, seq, state.next_seq), max_bytes, max_batches)
 
     @contextmanager
     def frozen(self, end: Callable[[], object] | None = None) -> Iterator[Frozen]:
@@ -242,7 +244,7 @@ class LmdbBuffer(LmdbStore):
             def batches() -> Iterator[StoredBatch]:
                 for topic, (topic_id, stored) in topics.items():
                     if stored.batches:
-                        yield from self._stored(transaction, topic, topic_id, stored.first_seq)
+                        yield from self._stored(transaction, topic, topic_id, stored.first_seq, stored.next_seq)
 
             def blocks(channel: str, head: StateHead) -> Anew[bytes]:
                 return Anew(lambda: self._unhurried(self._block(transaction, channel, head.index, n) for n in range(head.blocks)))
@@ -363,37 +365,29 @@ class LmdbBuffer(LmdbStore):
         """Make all earlier writes survive a power failure."""
         self._environment.sync()
 
-    def _read_from(
-        self, transaction: Transaction, topic: str, topic_id: int, seq: int, max_bytes: int, max_batches: int
-    ) -> list[StoredBatch]:
-        found: list[StoredBatch] = []
-        size = 0
-        for batch in self._stored(transaction, topic, topic_id, seq):
-            if not found and not batch.first_seq <= seq < batch.first_seq + batch.count:
-                break
-            found.append(batch)
-            size += len(batch.data)
-            if size >= max_bytes or len(found) >= max_batches:
-                break
-        if not found:
-            raise self._environment.damaged(f"topic {topic!r}: the batch of seq {seq} is missing, it")
-        return found
-
-    def _stored(self, transaction: Transaction, topic: str, topic_id: int, seq: int) -> Iterator[StoredBatch]:
-        """Yield the batches of a topic in order, from the one with `seq` on."""
+    def _stored(self, transaction: Transaction, topic: str, topic_id: int, seq: int, next_seq: int) -> Iterator[StoredBatch]:
+        """Yield the batches of a topic from the one with `seq` on, without a gap."""
         cursor = transaction.cursor(db=self._batches)
         wanted = batch_key(topic_id, seq)
         if not cursor.set_key(wanted):
             lmdb_search.seek_below(self._environment, cursor, wanted)
-        yield from unsealed_batches(topic, topic_id, cursor)
+        for batch in unsealed_batches(topic, topic_id, cursor):
+            end = batch.first_seq + batch.count
+            if not batch.first_seq <= seq < end:
+                break
+            seq = end
+            yield batch
+        if seq == next_seq:
+            return
         key, value = cursor.item()  # empty after the last row
         if key:
             found_id, first_seq = unpack_batch_key(key)
-            if found_id == topic_id:  # the row is damaged, and this raises the reason
+            if found_id == topic_id:  # If the row is damaged, this raises the reason.
                 self._environment.unpack(
                     f"topic {topic!r}: the batch at seq {first_seq}", key, value, partial(unpack_batch, topic, first_seq)
                 )
             self._environment.unpack(f"the batch after those of topic {topic!r}", key, value, len)  # its key may be damaged
+        raise self._environment.damaged(f"topic {topic!r}: the batch of seq {seq} is missing, it")
 
     def _reached(self, transaction: Transaction, applied: int) -> dict[str, int] | None:
         index, reached = self._get(transaction, "where the topics stood", KEY_REACHED, unpack_reached) or (None, None)
@@ -435,6 +429,17 @@ class LmdbBuffer(LmdbStore):
             mirror.window[message_id] = order_of(key)
             dedupe.append(KnownMessageId(message_id, names[topic_id], seq, index))
         return mirror, topics, dedupe, id_blocks
+
+
+def _first_batches(batches: Iterable[StoredBatch], max_bytes: int, max_batches: int) -> list[StoredBatch]:
+    found: list[StoredBatch] = []
+    size = 0
+    for batch in batches:
+        found.append(batch)
+        size += len(batch.data)
+        if size >= max_bytes or len(found) >= max_batches:
+            break
+    return found
 
 
 class _Writer:
@@ -610,7 +615,7 @@ class _Writer:
         return self._delete(topic, self.trimming.leaving(state, trim, self._retained(topic, state)))
 
     def _retained(self, topic: str, state: TopicState) -> Iterator[StoredBatch]:
-        return self._buffer._stored(self._transaction, topic, self._id(topic), state.first_seq)
+        return self._buffer._stored(self._transaction, topic, self._id(topic), state.first_seq, state.next_seq)
 
     def _delete(self, topic: str, batches: Iterable[StoredBatch]) -> list[tuple[int, int]]:
         dropped = [(batch.first_seq, batch.count, len(batch.data)) for batch in batches]

@@ -19,7 +19,7 @@ import time
 import weakref
 import zlib
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, Self, TypeVar
@@ -29,6 +29,7 @@ import lmdb
 
 from coterie.actors.disk import address_space, lmdb_meta
 from coterie.actors.disk.flush import flush, flush_drive
+from coterie.actors.disk.lmdb_meta import Headers, Reach
 from coterie.actors.disk.os_errors import Inaccessible
 from coterie.actors.disk.pace import Commit
 from coterie.actors.disk.platform_files import names_in
@@ -93,6 +94,7 @@ class Layout:
         later: Databases that a later version of coterie added to the same format. Missing ones are created.
         optional: Like `later`, but in a read-only environment they may be missing, since nothing refers to them yet.
         newest: The highest format that this version reads and that `raise_format` may set.
+        large: Databases of which an opening can't check all pages, and how much it checks. Their readers must notice hidden rows.
     """
 
     kind: str
@@ -103,6 +105,7 @@ class Layout:
     later: tuple[str, ...] = ()
     optional: tuple[str, ...] = ()
     newest: int = 0
+    large: Mapping[str, Reach] = attrs.field(factory=dict, eq=False)
 
     @property
     def known(self) -> int:
@@ -613,6 +616,8 @@ class LmdbEnvironment:
                         f"{self._name}: belongs to {key.decode()} {found!r}, but this node has {wanted!r}. "
                         "Give each node its own directory, or move the old one away"
                     )
+        if not self.read_only:  # A reader follows `coterie check`, or shares the file with a node that has checked it.
+            self._check_pages()
         self._databases = {name: self._environment.open_db(name.encode(), create=False) for name in (META, *self.layout.databases)}
         for name in (*self.layout.later, *self.layout.optional):
             try:
@@ -624,6 +629,19 @@ class LmdbEnvironment:
                     f"{self._name}: was written by an earlier version and has no table {name!r} yet. Start the node once, which "
                     "adds the table, stop the node, and try again"
                 ) from None
+
+    def _check_pages(self) -> None:
+        """Raise Damaged if a table's pages hide rows, or lead to outdated ones."""
+        large = {name.encode(): reach for name, reach in self.layout.large.items()}
+        with self._environment.begin() as transaction:
+            headers = Headers(self._file, self._environment.stat()["psize"], transaction.id())
+            if problem := headers.problem_within(lambda name: large.get(name, Reach.LEAVES)):
+                raise self.damaged(f"a tree ({problem})")
+            names = set(transaction.cursor().iternext(values=False))
+        # Names have no checksum, and we would replace a missing table with an empty one. A later version has all of our tables.
+        known = {name.encode() for name in self.layout.all_databases}
+        if names - known and known - names:
+            raise self.damaged(f"the name of the table {min(known - names).decode()!r}")
 
     def _create(self, identity: Identity) -> None:
         records = (

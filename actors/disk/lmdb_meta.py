@@ -8,12 +8,17 @@ two numbers.
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import struct
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
+from enum import Enum, auto
 from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple
+
+from coterie.actors.disk.os_errors import Inaccessible
+from coterie.actors.errors import StorageError
 
 MAGIC: Final = 0xBEEFC0DE
 LEAKED: Final = 1 << 16  # an intact file has at most this many pages more than twice the pages in use
@@ -28,6 +33,15 @@ _META = struct.Struct("@IIPN")  # magic, version, address, size of the map; foll
 _TABLE = struct.Struct("@IHHNNNNN")
 _END = struct.Struct("@NN")  # last page, transaction
 _NUMBER = struct.Struct("@N")
+_NO_PAGE: Final = sys.maxsize * 2 + 1  # An empty table has this root.
+
+
+class Reach(Enum):
+    """How much of a table a check reads."""
+
+    NOTHING = auto()
+    BRANCHES = auto()  # About one page in a hundred is a branch. The branches show whether a pointer leads to an outdated leaf.
+    LEAVES = auto()  # The check also reads each leaf, and the first page of each large value.
 
 
 class _Table(NamedTuple):
@@ -66,7 +80,7 @@ def damage(path: Path) -> str:
 
     Returns "" if LMDB will use the latest transaction, or will refuse the file itself.
     """
-    with path.open("rb") as file:
+    with _opened(path) as file:
         try:
             return _Pages(file).damage()
         except _CutOff:
@@ -75,11 +89,24 @@ def damage(path: Path) -> str:
 
 def claimed_bytes(path: Path) -> int:
     """Return the size of the file according to the meta page that LMDB uses."""
-    with path.open("rb") as file:
+    with _opened(path) as file:
         try:
             return _Pages(file).claimed_bytes()
         except _CutOff:
             return 0
+
+
+@contextlib.contextmanager
+def _opened(path: Path) -> Iterator[BinaryIO]:
+    """Open a file. Raises Inaccessible for an error that is no sign of damage."""
+    try:
+        with path.open("rb") as file:
+            yield file
+    except OSError as error:
+        text = f"{path} cannot be read: {error.strerror}"
+        if error.errno == errno.EIO:
+            raise StorageError(f"{text}. Check the disk and the kernel's log") from error
+        raise Inaccessible(f"{text}. Check that this user can read the file, and that the process can open more files") from error
 
 
 class _Pages:
@@ -137,7 +164,7 @@ class _Pages:
 
     def _nodes(self, meta: _Meta, number: int, depth: int = 0) -> Iterator[tuple[bytes, int, bytes]]:
         """Yield key, flags and value of all records below this page, in key order."""
-        if not depth and number == sys.maxsize * 2 + 1:
+        if not depth and number == _NO_PAGE:
             return  # an empty table
         if number > meta.last_page or depth > MAX_DEPTH:
             raise _Unreadable(f"page {number} does not exist")
@@ -166,15 +193,19 @@ class _Pages:
 
 
 class Headers(_Pages):
-    """Checks what only a write uses: the headers of pages, and the free list.
+    """Checks the headers of pages, the pointers between them, and the free list.
 
-    LMDB frees the page whose number it finds there. So after one flipped bit, all reads are right until a write destroys other rows.
+    A damaged header can hide rows, and a damaged pointer can lead to an outdated page. The checksums of rows show neither.
+    LMDB also frees the page whose number it finds in a header. So after one flipped bit, a write can destroy other rows.
     Create this object when the read transaction begins, since later transactions overwrite its meta page.
+
+    Raises:
+        StorageError: The file can't be read. The methods raise it too.
     """
 
     def __init__(self, path: Path, page_bytes: int, transaction: int) -> None:
         self._start = None
-        with path.open("rb") as file, contextlib.suppress(_CutOff):
+        with _opened(path) as file, contextlib.suppress(_CutOff):
             super().__init__(file)
             self._start = next((meta for meta in map(self._meta, (0, page_bytes)) if meta.transaction == transaction), None)
         self._path = path
@@ -183,53 +214,90 @@ class Headers(_Pages):
 
     def problem(self, only: bytes | None = None) -> str:
         """Return the first damage, or "". `only` leaves out the other named tables."""
+        return self.problem_within(lambda name: Reach.LEAVES if only in (None, name) else Reach.NOTHING)
+
+    def problem_within(self, reach: Callable[[bytes], Reach]) -> str:
+        """Return the first damage, or "". `reach` gets the name of each table."""
         if (meta := self._start) is None:
             return ""
         self._taken = bytearray(meta.last_page + 1)
         try:
-            with self._path.open("rb") as self._file:
-                self._take_all(meta, only)
+            with _opened(self._path) as self._file:
+                self._take_all(meta, reach)
         except _CutOff:
             return "a page is empty, or lies beyond the end of the file"
         except (_Unreadable, struct.error, TypeError, IndexError) as error:
             return str(error)
         return ""
 
-    def _take_all(self, meta: _Meta, only: bytes | None) -> None:
+    def _take_all(self, meta: _Meta, reach: Callable[[bytes], Reach]) -> None:
         self._take(0, 2)
-        self._walk(meta.free)
-        self._walk(meta.main, only)
+        self._walk(meta.free, Reach.LEAVES)
+        self._walk(meta.main, Reach.LEAVES, TABLE)
+        for name, flags, value in self._nodes(meta, meta.main.root):
+            if flags == TABLE and reach(name) is not Reach.NOTHING:
+                table = _Table(*_TABLE.unpack(value))
+                if table.flags:  # Flags would change the order of the keys, or the form of the pages.
+                    raise _Unreadable(f"the table {name!r} has wrong flags")
+                self._walk(table, reach(name))
         for _, _, value in self._nodes(meta, meta.free.root):
             pages = memoryview(value).cast("P")
-            for number in pages[1 : 1 + pages[0]]:
-                self._take(number, 1)
+            self._take_each(pages[1 : 1 + pages[0]])
 
     def _take(self, first: int, count: int) -> None:
         if first + count > len(self._taken) or any(self._taken[first : first + count]):
             raise _Unreadable(f"page {first} is listed twice, or does not exist")
         self._taken[first : first + count] = b"\1" * count
 
-    def _walk(self, table: _Table, only: bytes | None = None) -> None:
-        waiting = [(table.root, 1)] if table.depth else []
-        while waiting:
-            number, depth = waiting.pop()
-            self._take(number, 1)
-            page = self._read(number * self._page_bytes, self._page_bytes)
-            own, _, kind, end, lowest = _PAGE.unpack_from(page)
-            offsets = memoryview(page)[_PAGE.size : end].cast("H")
-            if (own, kind, lowest) != (number, LEAF if depth == table.depth else BRANCH, min(offsets, default=len(page))):
-                raise _Unreadable(f"page {number} has a wrong header")
-            for at in offsets:
-                low, high, flags, key_bytes = _NODE.unpack_from(page, at)
-                if kind == BRANCH:
-                    waiting.append((_joined(low, high) | flags << 32, depth + 1))
-                elif flags == OVERFLOW:
-                    self._take_value(_NUMBER.unpack_from(page, at + _NODE.size + key_bytes)[0], _joined(low, high))
-                elif flags == TABLE:
-                    if only in (None, page[at + _NODE.size :][:key_bytes]):
-                        self._walk(_Table(*_TABLE.unpack_from(page, at + _NODE.size + key_bytes)))
-                elif flags:
-                    raise _Unreadable(f"a row of page {number} has wrong flags")
+    def _take_each(self, numbers: Iterable[int]) -> None:
+        """Like `_take`, but quick enough for millions of single pages."""
+        taken = self._taken
+        for number in numbers:
+            if number >= len(taken) or taken[number]:
+                raise _Unreadable(f"page {number} is listed twice, or does not exist")
+            taken[number] = 1
+
+    def _walk(self, table: _Table, reach: Reach, allowed_flags: int = 0) -> None:
+        """Take the pages of a table, and compare their counts with its record."""
+        level = [] if table.root == _NO_PAGE else [table.root]
+        branches = 0
+        for _ in range(1, min(table.depth, MAX_DEPTH)):
+            branches += len(level)
+            level = [child for number in level for child in self._take_branch(number)]
+        if (branches, len(level)) != (table.branches, table.leaves):
+            raise _Unreadable(f"the tree of page {table.root} has {branches + len(level)} of {table.branches + table.leaves} pages")
+        if reach is Reach.LEAVES:
+            if (rows := sum(self._take_leaf(number, allowed_flags) for number in level)) != table.entries:
+                raise _Unreadable(f"the tree of page {table.root} has {rows} of {table.entries} rows")
+        elif reach is Reach.BRANCHES:
+            self._take_each(level)
+
+    def _take_page(self, number: int, kind: int) -> tuple[bytes, list[int]]:
+        """Return a page of a tree, and the offsets of its nodes."""
+        self._take(number, 1)
+        page = self._read(number * self._page_bytes, self._page_bytes)
+        own, _, found_kind, end, lowest = _PAGE.unpack_from(page)
+        offsets = memoryview(page)[_PAGE.size : end].cast("H").tolist()
+        if (own, found_kind, lowest) != (number, kind, min(offsets, default=len(page))) or len(set(offsets)) < len(offsets):
+            raise _Unreadable(f"page {number} has a wrong header")
+        return page, offsets
+
+    def _take_branch(self, number: int) -> list[int]:
+        """Return the numbers of a branch's children."""
+        page, offsets = self._take_page(number, BRANCH)
+        nodes = (_NODE.unpack_from(page, at) for at in offsets)
+        return [_joined(low, high) | highest << 32 for low, high, highest, _ in nodes]
+
+    def _take_leaf(self, number: int, allowed_flags: int) -> int:
+        """Return how many rows a leaf has."""
+        page, offsets = self._take_page(number, LEAF)
+        for at in offsets:
+            low, high, flags, key_bytes = _NODE.unpack_from(page, at)
+            if flags == OVERFLOW:
+                self._take_value(_NUMBER.unpack_from(page, at + _NODE.size + key_bytes)[0], _joined(low, high))
+            elif flags and flags != allowed_flags:
+                raise _Unreadable(f"a row of page {number} has wrong flags")
+        return len(offsets)
 
     def _take_value(self, first: int, size: int) -> None:
         own, _, kind, count = _LARGE.unpack(self._read(first * self._page_bytes, _LARGE.size))

@@ -64,6 +64,9 @@ class LmdbView:
         except (lmdb.Error, OSError) as error:
             cleanup.close()
             raise StorageError(f"{layout.kind} in {path}: cannot be opened: {error}") from error
+        except StorageError:
+            cleanup.close()
+            raise
 
     def tables(self) -> frozenset[str]:
         return frozenset(self._databases)

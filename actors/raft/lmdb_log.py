@@ -42,8 +42,6 @@ from coterie.proto.raft_codec import decode_configuration, encode_configuration
 from coterie.proto.raft_messages import CONFIGURATION, Configuration, LogEntry
 
 if TYPE_CHECKING:
-    from lmdb import Cursor
-
     from coterie.actors.disk.lmdb_env import Database, Transaction
 
 LAYOUT: Final = Layout(
@@ -126,7 +124,7 @@ class LmdbLog(LmdbStore):
     def configuration_before(self, index: int) -> tuple[int, Configuration]:
         with self._environment.read() as transaction:
             cursor = transaction.cursor(db=self._configurations)
-            if not _seek_below(cursor, index):
+            if not lmdb_search.seek_below(self._environment, cursor, index_key(index)):
                 return 0, Configuration()
             at, value = key_index(cursor.key()), cursor.value()
         try:
@@ -191,7 +189,7 @@ class LmdbLog(LmdbStore):
             term = self._entry_of(transaction, index).term
             _delete_to(transaction, self._log, index)
             cursor = transaction.cursor(db=self._configurations)
-            if _seek_below(cursor, index + 1):
+            if lmdb_search.seek_below(self._environment, cursor, index_key(index + 1)):
                 _delete_to(transaction, self._configurations, key_index(cursor.key()) - 1)
             self._put_meta(transaction, {KEY_START: pack_start(index + 1, term), KEY_SNAPSHOT: pack_snapshot(index, term)})
             return term
@@ -261,12 +259,6 @@ class LmdbLog(LmdbStore):
         if index < self._first or not cursor.last() or index > key_index(cursor.key()):
             return KeyError(f"entry {index}: the log holds {self._first}..{self._end[0]}")
         return self._environment.damaged(f"the log, in which entry {index} is missing,")
-
-
-def _seek_below(cursor: Cursor, index: int) -> bool:
-    """Move the cursor to the last record below `index`. Returns False if none exists."""
-    found: bool = cursor.prev() if cursor.set_range(index_key(index)) else cursor.last()
-    return found
 
 
 def _delete_to(transaction: Transaction, database: Database, index: int) -> None:
