@@ -17,6 +17,7 @@ import coterie.state.state  # noqa: F401  # It declares all tables.
 from coterie import Cluster
 from coterie.actors.buffer import lmdb_buffer
 from coterie.actors.buffer.contract import BufferWrite, IdBlock, KnownMessageId, NewState, StateHead, StoredBatch
+from coterie.actors.buffer.copied_keys import COMPLETE, KEY_PROGRESS
 from coterie.actors.buffer.format import ID_BYTES, KEY_TABLES, ROW_TABLES
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.disk.data_dir import read_node
@@ -27,6 +28,7 @@ from coterie.proto.command import COMMANDS_TOPIC, STATE_TOPIC
 from coterie.proto.raft_codec import encode_configuration
 from coterie.proto.raft_messages import COMMAND, CONFIGURATION, Configuration, LogEntry
 from coterie.proto.raft_messages import Server as Voter
+from coterie.proto.warning_kinds import ROWS_UNPROTECTED
 from coterie.state.table_kinds import KINDS, kind_at
 from tests.chaos.damage import workload
 from tests.chaos.filling import PATIENCE, ROOT, Server
@@ -64,7 +66,9 @@ def upgraded(directory: Path) -> None:
     """Let an earlier release fill a directory, and this version protect its rows."""
     flags = addresses(free_address())
     _run(directory, flags, checkout(UNPROTECTED, directory.with_suffix(".source")), range(6))
-    _run(directory, flags, ROOT, range(6, 8))
+    _run(directory, flags, ROOT, range(6, 7))  # The work on the rows begins when a commit has stored the new format.
+    _run(directory, flags, ROOT, range(7, 8))
+    assert any((KEY_PROGRESS, COMPLETE) in rows(directory, "buffer", table) for table in KEY_TABLES.values()), "some rows lack copies"
 
 
 def _run(directory: Path, flags: tuple[str, ...], source: Path, rounds: range) -> None:
@@ -82,7 +86,7 @@ def _run(directory: Path, flags: tuple[str, ...], source: Path, rounds: range) -
 
 
 def _is_protected(cluster: Cluster) -> bool:
-    return "rows_unprotected" not in repr(cluster.status(local=True))
+    return all(each.code != ROWS_UNPROTECTED.code for each in cluster.status().warning_records)
 
 
 def _size(number: int) -> int:
