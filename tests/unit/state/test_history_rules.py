@@ -4,7 +4,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from coterie.actors.buffer.storage import DISPENSABLE
 from coterie.actors.runtime.futures import succeeded
 from coterie.state.commands import Counted, Done, Stepped
 from coterie.state.durable import history_queries, table
@@ -114,7 +113,7 @@ def test_an_erasure_takes_steps_and_a_deleted_class_leaves_nothing(carts):
     assert carts.state.tables.with_rows(Scope.ACTOR) == []
 
 
-@pytest.mark.parametrize("letters", DISPENSABLE)
+@pytest.mark.parametrize("letters", [b"yd", b"yi", b"yr", b"ys"])
 def test_a_lost_row_of_a_history_changes_no_other_decision(letters, monkeypatch):
     monkeypatch.setattr(table, "DELETE_STEP", 2)
     intact, damaged = replicas = Recording("restart"), Recording("restart")
