@@ -286,7 +286,7 @@ def keys(state):
 def stored_keys(buffer):
     _, state, _ = stored_state(buffer)
     with closing(state.tables):
-        return state.format, keys(state)
+        return min(state.format, 8), keys(state)  # The leader begins format 14 at some time after format 8.
 
 
 def store(node):

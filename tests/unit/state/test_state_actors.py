@@ -344,8 +344,8 @@ def test_malformed_data_is_refused_and_a_later_version_needs_an_upgrade(replica,
 @pytest.mark.parametrize("command", [RegisterActor("a"), SendMail("a", []), ReplaceState("a", b"1"), DeleteActor("a")])
 def test_no_command_of_actors_reaches_the_log_of_an_old_member(leader, command):
     node = Driven(leader)
-    node.apply(SetLimits())
     node.ask(Topology(1, leader, leader == "n1", reads={"n3": 8}))
+    node.apply(SetLimits())
     with pytest.raises(VersionMismatch, match=r"n3.*upgrade all nodes"):
         node.do(command)
     assert (node.proposed, node.state.format) == ([], 8)
@@ -365,6 +365,18 @@ def test_the_first_actor_waits_for_a_server_whose_version_is_unknown():
     assert node.state.format == 8
 
 
+@pytest.mark.parametrize("obstacle", [{"reads": {"n3": 13}}, {"servers": frozenset({"n1", "n3"}), "silent": frozenset({"n3"})}])
+def test_a_cluster_without_actors_begins_format_14_when_all_are_known_to_read_it(obstacle):
+    node = Driven("n1")
+    node.ask(Topology(1, "n1", True, **obstacle))
+    node.apply(SetLimits())
+    node.run(2.0)
+    assert node.state.format == 8
+    node.ask(Topology(1, "n1", True))
+    node.run(2.0)
+    assert node.state.format == 14
+
+
 def test_a_log_before_format_8_refuses_actors(replica):
     replica.state = SharedState()
     assert "needs format 8" in replica.do(RegisterActor("a")).text
@@ -382,8 +394,8 @@ def test_a_snapshot_has_no_rows_of_actors_before_the_first_one(replica):
 def test_a_call_of_a_method_waits_for_the_last_member_of_format_9(leader):
     call = SendMail("a", [Mail(b"[]", {CLASS_HEADER: "add()"})])
     node = Driven(leader)
-    node.apply(SetLimits())
     node.ask(Topology(1, leader, leader == "n1", reads={"n3": 9}))
+    node.apply(SetLimits())
     assert isinstance(node.do(RegisterActor("a")), Done)
     with pytest.raises(VersionMismatch, match=r"methods of actors.*n3"):
         node.do(call)
@@ -395,8 +407,8 @@ def test_a_call_of_a_method_waits_for_the_last_member_of_format_9(leader):
 
 def test_the_leader_begins_format_11_when_the_last_member_can_read_it():
     node = Driven("n1")
-    node.apply(SetLimits())
     node.ask(Topology(1, "n1", True, reads={"n3": 10}))
+    node.apply(SetLimits())
     node.do(RegisterActor("a", keyed=True))
     with pytest.raises(VersionMismatch, match=r"format 11.*n3"):
         node.do(Replica().checkpoint(needs_state=True))

@@ -15,6 +15,7 @@ from coterie.actors.runtime import LightFuture
 from coterie.proto.command import encode_command
 from coterie.proto.packing import pack
 from coterie.state.commands import BeginTerm, Counted, Done, PutKey, Refused, encode
+from coterie.state.durable.commands import BEGIN_FORMAT
 from coterie.state.formats import PAUSE
 from coterie.state.limits import BEFORE_FORMAT_8, SetLimits
 from coterie.state.messages import GetTasks, ProcessStarted, StateRead, WatchOwned, request
@@ -128,7 +129,7 @@ def test_the_limits_of_the_leader_win_and_a_node_with_others_warns():
     assert "the leader's backlog_size of 7,000,000 bytes, but n1 has 5,000,000" in warning
     lead(node, 2)
     node.run(5)
-    assert (node.proposed, node.state.limits, node.core.warnings()) == ([ours], ours, ())
+    assert (node.proposed, node.state.limits, node.core.warnings()) == ([ours, BEGIN_FORMAT[14]()], ours, ())
 
 
 def test_format_7_and_its_limits_last_while_a_node_has_no_tables():
@@ -138,7 +139,7 @@ def test_format_7_and_its_limits_last_while_a_node_has_no_tables():
     assert isinstance(node.do(large), Refused)
     node.run(60)
     assert (node.state.format, node.state.limits) == (7, BEFORE_FORMAT_8)
-    lead(node)
+    lead(node, reads={"n3": 8})
     node.run(PAUSE)
     assert (node.state.format, node.state.limits) == (8, SetLimits())
     assert isinstance(node.do(large), Done)
@@ -168,7 +169,7 @@ def test_a_large_group_goes_in_steps_and_its_key_is_free_at_once():
     assert node.proposed.count(ExpireStored([])) > 10
     assert parts(node) == {"p39": b"new"}
     node.do(DeleteStored("s", "g"))
-    assert restart(node).copy() == []
+    assert {key[:1] for key, _ in restart(node).copy()} == {b"A"}  # Only the marks of the formats remain.
 
 
 def test_a_store_shrinks_to_a_lower_budget_in_steps():

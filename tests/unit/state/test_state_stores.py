@@ -15,6 +15,8 @@ from coterie.state.stores.commands import MAX_CONTENT, AddPart, DeleteStored, Ex
 from tests.support.cores.state_cores import Driven
 from tests.support.cores.stores import KILO, ask, parts, present, values
 
+ONLY_MARKS = [(b"A", 5)]  # The leader has begun the formats 10 to 14.
+
 BUDGET = 10_000
 
 
@@ -75,7 +77,7 @@ def test_values_and_idle_groups_expire_and_leave_nothing(node):
     assert present(node, "a") == []
     assert parts(node) == {"p": b"1"}
     node.run(9)
-    assert (node.state.stores, node.state.stores.size, node.state.tables.begin_commit()[0]) == ({}, 0, [])
+    assert (node.state.stores, node.state.stores.size, node.state.tables.begin_commit()[0]) == ({}, 0, ONLY_MARKS)
 
 
 def test_touch_moves_the_expiry_and_incr_keeps_it(node):
@@ -89,7 +91,7 @@ def test_touch_moves_the_expiry_and_incr_keeps_it(node):
     node.run(2)
     assert present(node, "final", "count") == ["final"]
     node.run(10)
-    assert (node.state.stores, node.state.stores.size, node.state.tables.begin_commit()[0]) == ({}, 0, [])
+    assert (node.state.stores, node.state.stores.size, node.state.tables.begin_commit()[0]) == ({}, 0, ONLY_MARKS)
 
 
 def test_incr_refuses_all_but_a_number_that_may_change(node):
