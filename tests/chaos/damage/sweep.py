@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import faulthandler
+import gc
 import os
 import random
 import resource
@@ -49,7 +50,8 @@ def sweep(directory: Path, bits: int, rng: random.Random) -> Counter[Verdict]:
         for _ in range(bits):
             place, harm = places.choose(rng)
             reads = intact.reads_through(place, rng)
-            (copy / harm.store / "data.mdb").write_bytes(places.files[harm.store])
+            with (copy / harm.store / "data.mdb").open("r+b") as file:  # Emptying the file first would wait for the disk.
+                file.truncate(file.write(places.files[harm.store]))
             harm.apply(copy)
             if not (child := os.fork()):
                 verdict = Verdict.CRASHED
@@ -67,6 +69,7 @@ def sweep(directory: Path, bits: int, rng: random.Random) -> Counter[Verdict]:
 
 def _judge(directory: Path, harm: Harm, intact: Intact, reads: list[Read]) -> Verdict:
     """Run in the child. Raises Wrong."""
+    gc.disable()  # A collection would copy the parent's memory.
     faulthandler.disable()
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     os.dup2(os.open(os.devnull, os.O_WRONLY), 2)  # for LMDB's failed assertions
