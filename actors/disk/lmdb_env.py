@@ -51,6 +51,10 @@ META: Final = "meta"  # the database with the format and the owner
 CLOSE_PATIENCE: Final = 3.0  # seconds
 FULL_BYTES: Final = 256 << 10  # if a write fails with less free space than this, we treat the disk as full
 RECENTLY_FULL: Final = 60.0  # seconds after that, during which one I/O error counts as a full disk too
+# A failed write of the node's other store, or a temporary file, can fill a disk for a moment. So while fewer than NEARLY_FULL bytes are
+# free, DOUBTFUL_WRITES I/O errors in a row count as a full disk too.
+NEARLY_FULL: Final = 256 << 20
+DOUBTFUL_WRITES: Final = 3
 HEADROOM: Final = 4  # before a long read, the map has at least this many times the size of the data
 MOST_UNWRITTEN: Final = 4 << 30  # an intact file ends at most this many bytes before its last page
 RECENT_COMMITS: Final = 32  # the quickest of so many shows the latency of the disk
@@ -172,6 +176,7 @@ class LmdbEnvironment:
         self._released = False
         self._full_since = 0.0  # when writes began to fail because the disk was full, 0.0 if the latest write succeeded
         self._seen_full_at = -math.inf  # when the latest write failed, if the disk was then full
+        self._doubtful_writes = 0  # The number of writes in a row that have failed although some space was left.
         self._survives_full_disk = False
         self.on_damage: Callable[[Damaged], object] = lambda error: None
         self._gate = threading.Condition()  # LMDB's map can grow only while nobody reads
@@ -336,6 +341,7 @@ class LmdbEnvironment:
                         self.last_commit = Commit(ended, ended - began)
                         self._recent.append(self.last_commit)
                         self._full_since = 0.0
+                        self._doubtful_writes = 0
                         return result
                     except lmdb.MapFullError:
                         self._grow()
@@ -524,15 +530,17 @@ class LmdbEnvironment:
     def _lacked_space(self, error: Exception) -> bool:
         """Like `_is_full`, but somebody may have freed a full disk since the write.
 
-        A broken disk fails the next write too.
+        A broken disk fails the next writes too.
         """
         now = time.monotonic()
         was_full = now - self._seen_full_at < RECENTLY_FULL
         is_full = self._is_full(error)
         self._seen_full_at = now if is_full else -math.inf
-        return is_full or (was_full and os.strerror(errno.EIO) in str(error))
+        self._doubtful_writes = 0 if is_full else self._doubtful_writes + 1
+        may_have_been_full = self._doubtful_writes <= DOUBTFUL_WRITES and self._is_full(error, NEARLY_FULL)
+        return is_full or may_have_been_full or (was_full and os.strerror(errno.EIO) in str(error))
 
-    def _is_full(self, error: Exception) -> bool:
+    def _is_full(self, error: Exception, least: int = FULL_BYTES) -> bool:
         if os.strerror(errno.ENOSPC) in str(error):
             return True
         if os.strerror(errno.EIO) not in str(error):  # LMDB reports an incomplete write as an "Input/output error"
@@ -541,7 +549,7 @@ class LmdbEnvironment:
             system = os.statvfs(self.path)
         except OSError:
             return False
-        return system.f_bavail * system.f_frsize < FULL_BYTES
+        return system.f_bavail * system.f_frsize < least
 
     # -- closing ----------------------------------------------------------------------------------------------------------------------
 

@@ -82,6 +82,22 @@ def test_a_short_write_is_no_failure_if_a_full_disk_is_freed_just_after_it(tmp_p
             environment.write(short_write)
 
 
+def test_a_short_write_is_no_failure_if_the_other_store_has_just_released_its_space(tmp_path, monkeypatch):
+    def short_write(transaction):
+        raise lmdb.Error(f"mdb_txn_commit: {os.strerror(errno.EIO)}")
+
+    with closing(LmdbEnvironment.open(tmp_path / "raft", LmdbLog.layout, ME)) as environment:
+        environment.survive_full_disk()
+        monkeypatch.setattr(os, "statvfs", lambda path: SimpleNamespace(f_bavail=1000, f_frsize=4096))
+        for _ in range(2):
+            assert environment.write(lambda transaction: "written") == "written"
+            for _ in range(3):
+                with pytest.raises(DiskFull):
+                    environment.write(short_write)
+        with pytest.raises(StorageError, match="Input/output error"):  # A broken disk keeps failing.
+            environment.write(short_write)
+
+
 def test_only_the_owner_can_read_the_files(tmp_path: Path) -> None:
     LmdbLog.open(tmp_path / "raft", ME).close()
     assert (tmp_path / "raft").stat().st_mode & 0o777 == 0o700
