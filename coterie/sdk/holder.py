@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 import threading
+import time
 from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple
@@ -36,11 +37,13 @@ class HolderPorts(NamedTuple):
         now: See `runtime.clock`.
         ask: Sends a request to the node. Returns the future of its answer.
         when_done: Calls a function as part of the holder's actor, once a future is resolved.
+        wall: Returns the seconds since the epoch.
     """
 
     now: Callable[[], float]
     ask: Callable[[Request[object]], LightFuture]
     when_done: WhenDone
+    wall: Callable[[], float] = time.time
 
 
 class Flag(threading.Event):

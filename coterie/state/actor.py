@@ -136,6 +136,7 @@ class StateActor(Actor[StateMessage]):
             may_block=lambda: self.may_block,
             rule_failed=others.rule_failed,
             query_failed=others.query_failed,
+            lacks_room=others.lacks_room,
         )
         self.core = StateCore(node, os.urandom(ORIGIN_BYTES), settings.timeout, ports, settings.limits)
         self._progress = self.core.progress

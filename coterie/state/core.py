@@ -39,7 +39,7 @@ from coterie.actors.runtime.futures import succeeded
 from coterie.proto import warning_kinds
 from coterie.proto.command import STATE_TOPIC, UnknownCommand, decode_command
 from coterie.proto.errors import WireError
-from coterie.proto.formats import FORMAT_7, FORMAT_8, FORMAT_9, NEWEST_FORMAT
+from coterie.proto.formats import FORMAT_7, FORMAT_8, FORMAT_9, FORMAT_14, NEWEST_FORMAT
 from coterie.proto.record_batch import Record
 from coterie.proto.status_warnings import StatusWarning
 from coterie.state import queries
@@ -63,7 +63,7 @@ from coterie.state.commands import (
 from coterie.state.declarations import Effect, ops_with
 from coterie.state.durable import node as actor_node
 from coterie.state.durable import reports as actor_reports
-from coterie.state.durable.commands import KEYS, BeginFormat
+from coterie.state.durable.commands import KEYS, BeginFormat, FireTimers
 from coterie.state.formats import TaskFormat
 from coterie.state.jobs import reports as job_reports
 from coterie.state.leading import DELAY, Leading
@@ -340,6 +340,10 @@ class StateCore:
             if format_needed(command) > self.state.format and not isinstance(command, BeginFormat):
                 raise InvalidRequest(f"{type(command).__name__} needs a format of the log that has not begun")
             message = StateCommand(*encode(command), session=session, number=1 if session else None, timeout=PROPOSAL_TIMEOUT)
+            if isinstance(command, FireTimers):
+                # Ticks may use half of the disks' reserve. Before format 14 they may use all of it, since retries would stop with them.
+                message.continues = True
+                message.frees = self.state.format < FORMAT_14
             self._admit(message, reply, of_node=True)
         except CoterieError as error:
             reply.fail(error)

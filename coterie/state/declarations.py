@@ -22,7 +22,7 @@ class Effect(enum.Enum):
     # A full disk refuses these three.
     ADDS = enum.auto()  # the application's data. Such commands stay in order, and wait if many are under way
     ACQUIRES = enum.auto()  # a lock, a job or a run. A node that can't apply the log refuses it too
-    COMMITS = enum.auto()  # the effects of an actor's messages. It passes a full disk if its request says that it `frees`
+    COMMITS = enum.auto()  # an actor's effects or ticks. It passes a full disk if its request says that it `frees`
 
     # These get into the log despite full queues and disks.
     WORKS = enum.auto()  # on the backlog, which frees it. Otherwise like `ACQUIRES`

@@ -34,6 +34,7 @@ class Ports(ChannelPorts):
         rule_failed(sign, read_disk): Reports a rule that raised. If it may have read the disk, this waits for a check of the files, and
             raises StorageError if they are damaged.
         query_failed: Reports a query that damage may have broken.
+        lacks_room: Returns whether a disk of this node is below its reserve.
     """
 
     log: Log
@@ -49,3 +50,4 @@ class Ports(ChannelPorts):
     may_block: Callable[[], bool] = lambda: True
     rule_failed: Callable[[str, bool], object] = lambda sign, read_disk: None
     query_failed: Callable[[str], object] = lambda sign: None
+    lacks_room: Callable[[], bool] = lambda: False

@@ -113,12 +113,17 @@ class Committer:
         self.ready_at: float | None = -math.inf
         self.is_full = False
         self.overdraft = 0
+        self._full_since = math.inf
         self.obstacle = ""
 
     @property
     def room(self) -> float:
         """The bytes that the next command may add to the disks."""
         return OVERDRAFT - self.overdraft if self.is_full else math.inf
+
+    def full_since(self) -> float:
+        """Return the Unix time since which the disks refuse commands, or infinity."""
+        return self._full_since
 
     def send(self, command: Checkpoint | KeyCommits, growth: int, then: Callable[[Result | None], object]) -> None:
         """Send a command that adds `growth` bytes to the disks.
@@ -130,19 +135,22 @@ class Committer:
         message.frees = self.is_full and growth <= self.room
         self.ready_at = None
         overdraft = self.overdraft + growth if message.frees else 0
-        self._ports.when_done(self._ports.ask(message), partial(self._sent, overdraft, then))
+        self._ports.when_done(self._ports.ask(message), partial(self._sent, overdraft, message.frees, then))
 
     def back_off(self) -> None:
         """Report the latest refusal, and pause before the next command."""
         self.obstacle = self._refusal
         self.ready_at = self._ports.now() + RETRY_PAUSE
 
-    def _sent(self, overdraft: int, then: Callable[[Result | None], object], answer: LightFuture) -> None:
+    def _sent(self, overdraft: int, uses_reserve: bool, then: Callable[[Result | None], object], answer: LightFuture) -> None:
         (outcome,) = outcomes_of(answer, 1)
         self.ready_at = -math.inf
         # After a refusal, attempts alternate: one uses the disks' reserve, and the next checks whether the disks have room again.
         self.is_full = isinstance(outcome, DiskFull) and not self.is_full
+        if isinstance(outcome, DiskFull):
+            self._full_since = min(self._full_since, self._ports.wall())
         if isinstance(outcome, bytes):
+            self._full_since = self._full_since if uses_reserve else math.inf
             self.overdraft = overdraft
             self.obstacle = ""
             then(decode_result(outcome))

@@ -139,7 +139,8 @@ class KeyWorker:
     def __init__(
         self, around: Surroundings, terms: Terms, has_instance: Callable[[str, int], bool], interrupt: Callable[[KeyTurn], object]
     ) -> None:
-        self._around = around
+        self.committer = Committer(around.ports)
+        self._around = around._replace(full_since=self.committer.full_since)
         self._ports = around.ports
         self._terms = terms
         self._has_instance = has_instance
@@ -166,7 +167,6 @@ class KeyWorker:
         self._after = 0  # The number of the latest grant that the worker has read.
         self._later: dict[str, GrantedKey] = {}  # The grants that wait for the end of their key's earlier turn, by key.
 
-        self.committer = Committer(around.ports)
         self._collecting: dict[KeyTurn, None] = {}  # The turns, in any phase, that have a batch that was not sent yet.
         self._unsent: list[_Unsent] = []  # The batches that a command had no room for, or may not have stored.
 

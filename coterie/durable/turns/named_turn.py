@@ -47,6 +47,8 @@ class NamedTurn(Turn):
     """
 
     def __init__(self, around: Surroundings, record: ActorRecord, token: int, topics: str = "", wall: float = 0.0) -> None:
+        self.committer = Committer(around.ports)
+        around = around._replace(full_since=self.committer.full_since)
         super().__init__(around, Answers(record.name, around.ports), "", token, record)
         # The turn continues the stored pause before a retry. The pause's full length is the limit, so a wrong clock can't prolong it.
         if record.retry is not None:
@@ -69,7 +71,6 @@ class NamedTurn(Turn):
         self._last = record.handled  # The `seq` of the latest handled message of the mailbox.
         self._fetch_at: float | None = -math.inf  # The time of the next fetch, or None while a fetch is under way.
 
-        self.committer = Committer(around.ports)
         # The command for the batch in `_storing`. It is kept because a repeat must be the same command.
         self._sent: Checkpoint | None = None
         # This is False if the latest checkpoint lacked the fields of format 11. The node then takes this process for version 0.7.0, which

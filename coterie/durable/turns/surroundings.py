@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -44,3 +45,4 @@ class Surroundings(NamedTuple):
     has_format_14: Callable[[], bool] = lambda: False  # This function returns True once no node of 0.10.0 remains.
     # This function logs the text and the error of a wait that its call tries again, with the call's key.
     warn: Callable[[str, BaseException, str], object] = lambda text, error, key: None
+    full_since: Callable[[], float] = lambda: math.inf  # The worker or the named turn sets this to `Committer.full_since`.

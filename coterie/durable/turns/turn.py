@@ -48,7 +48,7 @@ from coterie.durable.turns.suspects import Suspicion
 from coterie.durable.turns.verdicts import FailedAttempt, Verdict, verdict_for
 from coterie.durable.turns.waits import Waits
 from coterie.proto.packing import pack
-from coterie.proto.record_batch import CRON_HEADER, UNPLANNED_HEADER
+from coterie.proto.record_batch import CALLER_HEADER, CRON_HEADER, MESSAGE_ID_HEADER, UNPLANNED_HEADER
 from coterie.state.durable import resting_callees, wait_queries
 from coterie.state.durable.commands import (
     ENDED,
@@ -167,6 +167,7 @@ class Turn:
         "_runs",
         "_sent_at",
         "_taken_at",
+        "repays_asks",
     )
 
     def __init__(self, around: Surroundings, answers: Answers, key: str, token: int, stored: ActorRecord | GrantedKey) -> None:
@@ -203,6 +204,7 @@ class Turn:
         self.call = CallPhase.IDLE
         self.current: Message | None = None
         self._waits: Waits | StrictWaits | None = None  # The asks and steps of the current call, or None until the call begins the first.
+        self.repays_asks = True  # Whether the current call's answered asks count as freed on a full disk.
         self._calls = 0  # The number of this turn's calls that have begun an ask or a step.
 
         self._batch: Batch | None = None  # The batch that collects effects for the next commit.
@@ -491,7 +493,7 @@ class Turn:
             batch.positions[message.topic] = message.seq + 1
         else:
             batch.handled += 1
-            batch.growth -= size_of(message)
+            batch.growth -= size_of(message if self._is_backlog(message) else _as_sent(message))
             if message.headers and CRON_HEADER in message.headers:
                 self._plan_tick(message)
         if self.current is None and self._is_removed(message):
@@ -500,6 +502,10 @@ class Turn:
             batch.replies[message.seq] = reply
             batch.size += size_of(reply)
         return message
+
+    def _is_backlog(self, message: Message) -> bool:
+        """Return whether a message arrived before the disks were full, if they are."""
+        return message.time <= self._around.full_since()
 
     def _plan_tick(self, tick: Message) -> None:
         try:
@@ -793,6 +799,8 @@ class Turn:
     def _new_waits(self, message: Message | None, blocks: bool) -> Waits | StrictWaits:
         """Choose the rules for the asks and steps of the current call."""
         self._calls += 1
+        # The callee counts an ask as freed too. That lets a backlog drain, but a chain of tells could append rows at no cost for ever.
+        self.repays_asks = message is None or message.asks or self._is_backlog(message)
         if message is None:
             return Waits(self, self._ports.now, None, Replay((self.key, "call", str(self.token), str(self._calls))), blocks)
         identity = Identity.of(message)
@@ -1110,3 +1118,9 @@ class Turn:
                 self.read_outcome(wait)
         for waiter in batch.waiters:
             waiter(True)
+
+
+def _as_sent(message: Message) -> Message:
+    """Return a message without the headers for histories, which no sender pays for."""
+    headers = {name: text for name, text in (message.headers or {}).items() if name not in (CALLER_HEADER, MESSAGE_ID_HEADER)}
+    return message._replace(headers=headers)

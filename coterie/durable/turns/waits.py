@@ -41,6 +41,8 @@ _W = TypeVar("_W", bound=Wait)
 class Waiter(Protocol):
     """The part of a `Turn` that the waits of its call use."""
 
+    repays_asks: bool
+
     def batch(self) -> Batch: ...
     def read_outcome(self, wait: Beginning) -> None: ...
     def follow_waits(self) -> None: ...
@@ -172,10 +174,10 @@ class _Outcomes:
     def note_begun(self, wait: Wait) -> None:
         self._missing.add(wait.id)
 
-    def note_got(self, wait: Wait, outcome: Output) -> None:
+    def note_got(self, wait: Wait, outcome: Output, repays_asks: bool) -> None:
         self._missing.discard(wait.id)
         self._got.append(wait.id)
-        self.freed += wait.size
+        self.freed += wait.size if repays_asks or not isinstance(wait, Asked) else 0
         start = wait.start if isinstance(wait, StepResult) else wait
         if isinstance(start, StepStart):
             self.freed += size_of(outcome) + len(start.name)
@@ -519,7 +521,7 @@ class Waits:
         self._order.note_progress(self.released_at)
         for wait in held:
             if (outcome := _stored_outcome(wait)) is not None:
-                self._outcomes.note_got(wait, outcome)
+                self._outcomes.note_got(wait, outcome, self._turn.repays_asks)
                 self._order.note_outcome(self.released_at)
                 if self.blocks:
                     self._note_seen(wait, outcome)

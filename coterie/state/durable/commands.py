@@ -15,7 +15,7 @@ from msgspec import Meta
 
 from coterie.actors.handler_messages import REQUEUED
 from coterie.proto import dead_letter
-from coterie.proto.formats import FORMAT_9, FORMAT_10, FORMAT_11, FORMAT_12, FORMAT_13, FORMATS
+from coterie.proto.formats import FORMAT_9, FORMAT_10, FORMAT_11, FORMAT_12, FORMAT_13, FORMAT_14, FORMATS
 from coterie.proto.record_batch import CLASS_HEADER, CRON_HEADER, IDENTITY_HEADER, KEY_HEADER, MAX_NAME, NUMBER_HEADER, TIMER_HEADER
 from coterie.state.declarations import Effect, declare
 from coterie.transport.escaping import as_argument
@@ -828,11 +828,18 @@ class RecallKeys(NamedTuple):
     after: Number
 
 
-@declare("fire_timers", since=FORMAT_10, role=Role.NODE, effect=Effect.MAINTAINS)
+@declare("fire_timers", since=FORMAT_10, role=Role.NODE, effect=Effect.COMMITS)
 class FireTimers(NamedTuple):
     """Move the timers that are due into their mailboxes. The leader proposes this."""
 
     most: Annotated[int, Meta(ge=1, le=1 << 16)] = 512
+
+
+@declare("fire_waits", since=FORMAT_14, role=Role.NODE, effect=Effect.MAINTAINS)
+class FireWaits(NamedTuple):
+    """End due retries and waits. The leader proposes this if the disks refuse timers."""
+
+    rows: list[tuple[Name, bytes]]  # Each item has an actor, and a key of its table `DUE`.
 
 
 @declare("review_actors", since=FORMAT_11, role=Role.NODE, effect=Effect.MAINTAINS)

@@ -45,6 +45,7 @@ from coterie.state.durable import (
 from coterie.state.durable.asks import Party
 from coterie.state.durable.cancels import cancels_for
 from coterie.state.durable.commands import MAX_MAIL, NEEDS_STRICT, GrantedKey, GrantPage, Number, Output, SentOutbox, Ticket, size_of
+from coterie.state.durable.full_disks import StoppedImports
 from coterie.state.durable.grants import KeysGranted
 from coterie.state.durable.key_tables import AWAITED
 from coterie.state.durable.letter_log import LetterLog
@@ -107,6 +108,7 @@ class ActorReads:
         self._topology = Topology()
         self.sender = OutboxSender(ports)
         self._firing = TimerFiring(ports, propose)
+        self._imports = StoppedImports(ports, propose)
         self._silent = SilentWorkers(propose)
         self._waiters: dict[_Waiter, None] = {}
         self._by_subject: dict[str | bytes, dict[_Waiter, None]] = {}
@@ -123,12 +125,14 @@ class ActorReads:
                 return -math.inf
         actors = self._state.actors
         reads_at = min(self._expire_at, self._news.wake_at)
-        return min(reads_at, self.sender.due_at(actors), self._firing.wake_at(actors), self._silent.wake_at, self._letters.wake_at)
+        upkeep_at = min(self._firing.wake_at(actors), self._imports.wake_at(actors), self._silent.wake_at)
+        return min(reads_at, self.sender.due_at(actors), upkeep_at, self._letters.wake_at)
 
     def set_topology(self, topology: Topology) -> None:
         self._topology = topology
         self.sender.set_topology(topology)
         self._firing.set_topology(topology)
+        self._imports.set_topology(topology)
 
     def restored(self, state: SharedState) -> None:
         self._state = state
@@ -153,6 +157,7 @@ class ActorReads:
         if now >= self.sender.due_at(self._state.actors):
             self.sender.send(self._state.actors, now)
         self._firing.check(self._state.actors, now)
+        self._imports.check(self._state.actors, now)
         if now >= self._silent.wake_at:
             self._silent.check(self._state.actors, now)
         if now >= self._letters.wake_at:

@@ -354,7 +354,7 @@ class ActorMonitor:
             is_late = (
                 row.timer_delay > ON_TIME and self._lasted(now, "late", row.name) >= STALLED_AFTER and row.timer_delay >= STALLED_AFTER
             )
-            problems |= _by_problem(_shared_problems(row, facts.patience, is_late, is_explained=not problems.keys() <= {"gap"}))
+            problems |= _by_problem(_shared_problems(row, facts.patience, hosts, is_late, is_explained=not problems.keys() <= {"gap"}))
             problems |= _by_problem(_missing_methods(facts.missing))
             problems |= _by_problem(_risks(record, facts.keys, wall))
             rows.append(attrs.evolve(row, problems=tuple(problems)))
@@ -550,13 +550,15 @@ def _key_problems(
         )
 
 
-def _shared_problems(actor: ActorStatus, patience: float, is_late: bool, is_explained: bool) -> Iterator[StatusWarning]:
+def _shared_problems(actor: ActorStatus, patience: float, hosts: Hosts, is_late: bool, is_explained: bool) -> Iterator[StatusWarning]:
     """Like `_problems`. If another warning explains a long wait, that needs none."""
     if actor.oldest_wait is not None and actor.oldest_wait >= LONG_WAIT + patience and not is_explained:
         remedy = "start more processes, or raise its concurrency" if actor.kind == "keys" else "make it faster, or send less"
         yield warning_kinds.ACTOR_BEHIND(f"is behind: a message has waited for {brief_duration(actor.oldest_wait)}; {remedy}")
     if is_late:
         remedy = "check the leader's load, clock and disk, or let fewer timers fall due at once"
+        if hosts.short_of_room:
+            remedy = "the disks are nearly full, and timers wait until half of their reserve is free; free space on them"
         yield warning_kinds.ACTOR_LATE(f"has timers that are {brief_duration(actor.timer_delay)} late; {remedy}")
     if actor.dead_letters:
         yield warning_kinds.ACTOR_LETTERS(_why_letters(actor))

@@ -32,7 +32,7 @@ from coterie.state.durable.user_rows import (
 TRIM_PAUSE: Final = 5000
 INCOMPLETE: Final = (
     "the rows that have arrived for a key don't match its line, so the key is unchanged. "
-    "Another import, a deletion or a pause of 10 minutes may have discarded them; run the import again"
+    "Another import, a deletion, a full disk or a pause of 10 minutes may have discarded them; run the import again"
 )
 
 

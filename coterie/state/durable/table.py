@@ -31,6 +31,7 @@ from coterie.state.durable.commands import (
     EndedInstance,
     ExpireRows,
     FireTimers,
+    FireWaits,
     Identity,
     KeyCommit,
     KeyCommits,
@@ -65,7 +66,7 @@ from coterie.state.durable.repairs import RingTimers
 from coterie.state.durable.row_budget import restricts
 from coterie.state.durable.schedule import Schedule
 from coterie.state.durable.signals import Signals
-from coterie.state.durable.timers import TimerCounts, Timers, timer_key
+from coterie.state.durable.timers import Due, TimerCounts, Timers, timer_key
 from coterie.state.durable.tombstones import RAN_REMOVED, has_run_removed, removed_at
 from coterie.state.locks import LockRequest, LockTable
 from coterie.state.maps import MapTable
@@ -613,17 +614,29 @@ class ActorTable(dict[str, ActorRecord]):
 
     def fire_timers(self, command: FireTimers, index: int) -> Result:
         for name, due in self.schedule.take_due(command.most):
-            if due.wait:
-                self.waits.fire(name, due)
-                continue
             if not due.name:
-                self.keyed[name].resume(due.key)
-                self.stirred[name] = None
+                self._end_wait(name, due)
                 continue
             actor = self[name]
             if (mail := self.timers[name].fire(due, self.clock.milliseconds, self._next_seq(actor), self._is_seeded(actor))) is not None:
                 self.append(actor, due.key, mail)
         return Done(index)
+
+    def fire_waits(self, command: FireWaits, index: int) -> Result:
+        for name, row in command.rows:
+            due = self.timers[name].due.get(row) if name in self.timers else None
+            if due is not None and not due.name and due.time <= self.clock.milliseconds:
+                self.timers[name].unfile(due)
+                self._end_wait(name, due)
+        return Done(index)
+
+    def _end_wait(self, name: str, due: Due) -> None:
+        """Continue a node wait or a key's retry, whose `Due` has just been taken."""
+        if due.wait:
+            self.waits.fire(name, due)
+        else:
+            self.keyed[name].resume(due.key)
+            self.stirred[name] = None
 
     def _is_seeded(self, actor: ActorRecord) -> bool:
         """Return whether its ticks get an identity. A process of 0.7.0 can't take those."""

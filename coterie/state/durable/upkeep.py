@@ -6,10 +6,12 @@ import math
 from functools import partial
 from typing import Final, NamedTuple
 
+from coterie.actors.errors import DiskFull
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
 from coterie.proto.formats import FORMAT_10, FORMAT_11, FORMAT_12
-from coterie.state.durable.commands import ExpireRows, FireTimers, RecallKeys, ReviewActors
+from coterie.state.durable.commands import ExpireRows, FireTimers, FireWaits, RecallKeys, ReviewActors
+from coterie.state.durable.full_disks import WaitSearch
 from coterie.state.durable.receipts import MAX_STEP
 from coterie.state.durable.table import ActorTable
 from coterie.state.durable.timers import NEVER
@@ -40,6 +42,8 @@ class TimerFiring:
         self._review_at = -math.inf  # No review or expiry is proposed before this time. It is infinite while such a command is under way.
         self._planned = NEVER, math.inf  # The pair has the next due time in Unix milliseconds, and the monotonic time at which to check it.
         self._expiry_due = -math.inf
+        self._is_refused = False  # Whether the disks have refused the latest `FireTimers`. A step of the search then takes the next turn.
+        self._search = WaitSearch()
 
     def set_topology(self, topology: Topology) -> None:
         self._leads = topology.leads
@@ -74,9 +78,17 @@ class TimerFiring:
         if may_review and now >= self._expire_at(table):
             self._expire(table, now, wall)
         if now >= self._not_before and table.schedule.none_before <= wall and table.schedule.find_next() <= wall:
-            self._not_before = math.inf
-            self._ports.when_done(self._propose(FireTimers(FIRE_STEP), None), partial(self._fired, now))
+            self._fire(table, now, wall)
         self._plan(table.schedule.none_before, now)
+
+    def _fire(self, table: ActorTable, now: float, wall: float) -> None:
+        command = self._search.step(table, int(wall)) if self._is_refused else FireTimers(FIRE_STEP)
+        self._is_refused = False
+        if isinstance(command, FireWaits) and not command.rows:
+            self._not_before = now + (REVIEW_PAUSE if self._search.is_under_way else RETRY_PAUSE)
+            return
+        self._not_before = math.inf
+        self._ports.when_done(self._propose(command, None), partial(self._fired, now))
 
     def _expire(self, table: ActorTable, now: float, wall: float) -> None:
         self._expiry_due = now + EXPIRY_PAUSE
@@ -94,7 +106,8 @@ class TimerFiring:
     def _fired(self, began: float, answer: LightFuture) -> None:
         now = self._ports.now()
         pause = min(max(FIRE_PAUSE, now - began), MAX_FIRE_PAUSE)
-        self._not_before = now + (pause if answer.error is None else RETRY_PAUSE)
+        self._is_refused = isinstance(answer.error, DiskFull)
+        self._not_before = now + (pause if answer.error is None or self._is_refused else RETRY_PAUSE)
 
 
 class _Silence(NamedTuple):

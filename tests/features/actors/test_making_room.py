@@ -1,16 +1,17 @@
 """An operator finds what fills a disk, and makes room."""
 
 import json
-import os
+import time
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
 from coterie import ActorOperator, ClusterActor, DiskFull, InvalidRequest, Rows
 from coterie.actors.management.access import shown_status
+from coterie.state.durable import full_disks
 from coterie.testing import LocalCluster
 from coterie.transport.tokens import Role
+from tests.support.disk_space import Disk
 from tests.support.processes.commands import clusterctl
 from tests.support.waiting import TIMEOUT, eventually
 
@@ -44,14 +45,6 @@ class Meter(ClusterActor[int]):
         eventually(Path(gate).exists)
         self.readings.append(str(found))
         return found
-
-
-class Disk:
-    """Reports a chosen amount of free space to the nodes of this process."""
-
-    def __init__(self, monkeypatch):
-        self.free = 1 << 30
-        monkeypatch.setattr(os, "statvfs", lambda path: SimpleNamespace(f_frsize=1, f_blocks=1 << 32, f_bavail=self.free))
 
 
 @pytest.fixture
@@ -178,3 +171,38 @@ def test_an_import_on_a_full_disk_names_the_cause_and_frees_its_rows(node, disk,
         return [word for word in (b"secret", b"staged") if word * 2 in file.read_bytes()]
 
     eventually(lambda: stored_words() == [b"secret"])
+
+
+def test_a_full_disk_discards_the_rows_of_a_killed_import_but_not_of_a_slow_one(node, disk, monkeypatch, tmp_path_factory):
+    monkeypatch.setattr(full_disks, "IMPORT_CHECK", 0.05)
+    monkeypatch.setattr(full_disks, "IMPORT_PATIENCE", 0.5)
+    for _ in range(2):
+        meter(node).ask(Meter.add, "secret" * 100, 300)
+    operator = node.actor_operator("meter")
+    exported = list(operator.export_keys())
+    send = ActorOperator._send
+
+    def stored_words():
+        file = tmp_path_factory.mktemp("backup") / "file"
+        assert clusterctl("backup", str(file), "--addr", node.ref.addresses()["http"]).returncode == 0
+        return [word for word in (b"killed", b"slowly") if word * 2 in file.read_bytes()]
+
+    def die(self, call):
+        monkeypatch.setattr(ActorOperator, "_send", None)  # A killed process can't ask for the discard.
+        send(self, call)
+        raise KeyboardInterrupt
+
+    def pause(self, call):
+        answer = send(self, call)
+        end = time.monotonic() + 1
+        eventually(lambda: time.monotonic() > end)
+        return answer
+
+    monkeypatch.setattr(ActorOperator, "_send", die)
+    with pytest.raises(KeyboardInterrupt):
+        operator.import_keys([line.replace('"ada"', '"bob"').replace("secret", "killed") for line in exported])
+    monkeypatch.setattr(ActorOperator, "_send", pause)
+    assert operator.import_keys([line.replace('"ada"', '"eve"').replace("secret", "slowly") for line in exported]).imported == 1
+    assert stored_words() == [b"killed", b"slowly"]
+    disk.free = RESERVE * 3 // 4
+    eventually(lambda: stored_words() == [b"slowly"])

@@ -83,6 +83,7 @@ class StrictWaiter(IdleTurn, Protocol):
     """The part of a `Turn` that a strict attempt uses."""
 
     key: str
+    repays_asks: bool
 
     @property
     def is_closing(self) -> bool: ...
@@ -473,6 +474,16 @@ class StrictWaits:
             if self._has_branches:  # Otherwise no wait depends on this one, and the method's next act notices it.
                 start.report(Woken())
 
+    def _freed_by(self, wait: Tracked) -> int:
+        """Return the bytes that a wait counts as freed on a full disk."""
+        start, outcome = wait.start, wait.outcome
+        if start.is_ask:
+            return start.size if self._turn.repays_asks else 0
+        if not isinstance(outcome, Output):
+            return start.size
+        # The cluster adds the headers of a node wait's outcome, so no call has paid for them.
+        return start.size + size_of(outcome._replace(headers=None) if isinstance(start, NodeWaitStart) else outcome)
+
     def _note_woken(self) -> None:
         """Record an outcome once the method has it. A cancellation could come first."""
         wait = self._released
@@ -481,10 +492,10 @@ class StrictWaits:
         self._activity += 1
         self._released = None
         self._allowance.has_met_limit |= wait.interruption is MarkKind.EXHAUSTED
-        self._freed += wait.start.size + (size_of(wait.outcome) if isinstance(wait.outcome, Output) and not wait.start.is_ask else 0)
         if self._cursor.has_end(wait.id):
             self._note_replayed(wait)
         else:
+            self._freed += self._freed_by(wait)  # A replayed wait counts nothing, or each return of a call would earn its whole journal.
             is_refused = wait.start.is_ask and isinstance(wait.outcome, BaseException) and wait.failure is None
             mark = wait.failure and self._mark(wait, *wait.failure)
             self._recorder.note_end(wait.id, mark, wait.start.entry_id if is_refused else b"", wait.lasted)

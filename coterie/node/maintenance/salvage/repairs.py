@@ -14,7 +14,7 @@ from coterie.node.maintenance.salvage.losses import Unsalvageable
 from coterie.node.maintenance.salvage.part import Remains
 from coterie.node.maintenance.salvage.waits import intact_waits
 from coterie.state.commands import Command
-from coterie.state.durable.commands import NO_STATE, Checkpoint, FireTimers, KeyCommits
+from coterie.state.durable.commands import NO_STATE, Checkpoint, FireTimers, FireWaits, KeyCommits
 from coterie.state.durable.journal_entries import ENTRIES, JOURNALS
 from coterie.state.durable.key_tables import HEADS, MAIL
 from coterie.state.durable.letters import place_of
@@ -65,7 +65,7 @@ class LaterRepairs:
         elif isinstance(command, Checkpoint | KeyCommits):
             for commit in command.commits if isinstance(command, KeyCommits) else [command]:
                 yield from (wait.target.actor for wait in (commit.notes.waits if commit.notes else ()) if wait.target is not None)
-        elif isinstance(command, FireTimers):
+        elif isinstance(command, FireTimers | FireWaits):
             yield from self._searched
 
     @cached_property

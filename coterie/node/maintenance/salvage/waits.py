@@ -25,6 +25,7 @@ from coterie.state.durable.commands import (
     Checkpoint,
     EventKind,
     FireTimers,
+    FireWaits,
     Identity,
     KeyCommits,
     Output,
@@ -153,7 +154,8 @@ class OldWaits:
 
     def screen(self, command: Command) -> None:
         """Raise Unsalvageable if a lost row may have decided what a command did."""
-        if isinstance(command, FireTimers) and (closed := +self._closed):  # A lost wait may have signalled or cancelled a message.
+        # A lost wait may have signalled or cancelled a message.
+        if isinstance(command, FireTimers | FireWaits) and (closed := +self._closed):
             raise _built_on_loss(min(closed))
         if isinstance(command, Checkpoint | KeyCommits) and command.actor in self.doubtful:
             commits = command.commits if isinstance(command, KeyCommits) else [command]
