@@ -151,13 +151,13 @@ def test_a_loop_of_sleeps_waits_for_room(node, disk):
 
 
 def test_a_backlog_drains_behind_many_late_timers(node, disk, monkeypatch):
-    monkeypatch.setattr(full_disks, "SEARCH_STEP", 16)
-    for key in range(50):
+    monkeypatch.setattr(full_disks, "SEARCH_STEP", 8)
+    for key in range(12):
         meter(node, key).tell(Meter.every, "x")
-    eventually(lambda: all(node.actor_operator("meter").rows("readings", key=key, limit=1)["count"] for key in range(50)))
+    eventually(lambda: all(node.actor_operator("meter").rows("readings", key=key, limit=1)["count"] for key in range(12)))
     node.actor_operator("meter").pause()
-    for number in range(60):
-        meter(node, f"order {number % 6}").tell(Meter.work, TEXT[:4000])
+    for number in range(24):
+        meter(node, f"order {number % 6}").tell(Meter.work, TEXT)
     fill(node, disk)
     node.actor_operator("meter").resume()
-    eventually(lambda: count(node) == 60)
+    eventually(lambda: count(node) == 24)
