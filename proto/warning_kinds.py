@@ -179,6 +179,20 @@ ROWS_UNPROTECTED: Final = Kind(
     "A node is still adding the protection against damaged pages to the data of an earlier version.",
     "Wait. If the work has paused, mend the cause that the notice names.",
 )
+REPLICA_ODD: Final = Kind(
+    "replica_odd",
+    CLUSTER,
+    WARNING,
+    "The shared state of a replica differs from that of the majority, so it serves no clients.",
+    "Run `coterie replace` on its host. See [Replicas differ](../operate/runbooks.md#replicas-differ).",
+)
+REPLICAS_DIFFER: Final = Kind(
+    "replicas_differ",
+    CLUSTER,
+    WARNING,
+    "The shared state of the replicas differs, and no majority tells which is right. All keep serving.",
+    "Start any voter that is down, or [choose a replica](../operate/runbooks.md#replicas-differ).",
+)
 
 # -- the node's process ---------------------------------------------------------------------------------------------------------------
 

@@ -660,6 +660,7 @@ class StateTransfer:
     def __init__(self, node: str, buffer: ReplicationBuffer, directory: Path | None, lacks_room: Callable[[], bool]) -> None:
         self._node, self._buffer, self._directory, self._lacks_room = node, buffer, directory, lacks_room
         self._log = Log(f"coterie.{node}.buffer", node, "buffer")
+        self.is_odd: Callable[[], bool] = lambda: False  # whether the shared state differs, so that no other node may get it
 
     def take(self, foreign: bool, reply: LightFuture, extent: Extent = Extent.WHOLE) -> None:
         """Answer with a `RaftSnapshot`. Any thread may call this.

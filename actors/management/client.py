@@ -126,6 +126,11 @@ class NodeClient:
         request = node.ReadRequest(data=question)
         return self._call(address, _NODE + "Outcomes", request, timeout, node.ReadReply, lambda r: r.data, repeatable=True)
 
+    def compare(self, address: str, question: bytes, timeout: float) -> LightFuture:
+        """Ask another replica for its digests. Returns the answer as bytes."""
+        request = node.ReadRequest(data=question)
+        return self._call(address, _NODE + "Compare", request, timeout, node.ReadReply, lambda r: r.data, repeatable=True)
+
     def read_index(self, address: str, lease: bool, timeout: float, channel: str = COMMANDS_TOPIC) -> LightFuture:
         """Ask the leader when a handler may answer a read.
 

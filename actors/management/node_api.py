@@ -108,6 +108,7 @@ class NodePorts:
         renew(node_id, processes): Renews those leases. Returns a future of the number of commands that the member must have applied before the
             renewal counts.
         outcomes(question): Returns a future of the answer to `ChannelPorts.ask_outcomes`.
+        compare(question): Returns this replica's digests. See `Comparison.answer`.
         state(at_least, channel): Returns the stored snapshot of a handler's state, or None if it does not contain the command `at_least`.
             The blocks end early if a newer snapshot replaces the stored one.
         reach(): Returns a future of StateReach.
@@ -128,6 +129,7 @@ class NodePorts:
     read_from: Callable[[bool, str], LightFuture] = lambda lease, channel: refused(NotLeader())
     renew: Callable[[str, tuple[str, ...]], LightFuture] = lambda node_id, processes: refused(NotLeader())
     outcomes: Callable[[bytes], LightFuture] = lambda question: refused(NotLeader())
+    compare: Callable[[bytes], bytes] = refuse
     state: Callable[[int, str], State | None] = lambda at_least, channel: None
     reach: Callable[[], LightFuture] = lambda: refused(NotLeader())
     whole: Callable[[], LightFuture] = lambda: refused(NotLeader())
@@ -200,6 +202,7 @@ def node_service(service: ClusterService, ports: NodePorts, refusal: Refusal | N
         # Not "work": without renewals in time, all locks of the node would be lost while many clients wait for a slow handler.
         "ReadIndex": Method("control", _unary(node.ReadIndexRequest, node.ReadIndexReply, api.read_index), role=Role.NODE),
         "Outcomes": Method("work", _unary(node.ReadRequest, node.ReadReply, api.outcomes), role=Role.NODE),
+        "Compare": Method("control", _unary(node.ReadRequest, node.ReadReply, api.compare), role=Role.NODE),
         "Transfer": Method("work", _unary(node.TransferRequest, node.TransferReply, api.transfer), role=Role.ADMIN),
         "ChangeTopics": Method("work", _unary(node.ChangeTopicsRequest, node.ChangeTopicsReply, api.change_topics), role=Role.ADMIN),
         "KeepPositions": Method("work", api.keep_positions, role=Role.NODE),
@@ -262,6 +265,9 @@ class _Node:
 
     def outcomes(self, request: node.ReadRequest, call: Call) -> node.ReadReply:
         return node.ReadReply(data=wait_for(self._ports.outcomes(request.data), call, READ_PATIENCE))
+
+    def compare(self, request: node.ReadRequest, call: Call) -> node.ReadReply:
+        return node.ReadReply(data=self._ports.compare(request.data))
 
     def read_index(self, request: node.ReadIndexRequest, call: Call) -> Message:
         remaining = call.remaining()

@@ -356,10 +356,12 @@ class Topology:
         """Return the voter that should lead next, or None for the most up-to-date one.
 
         If go-cluster nodes are in the quorum, the result is a coterie node, since only coterie nodes accept publishes.
+        A voter that can't serve comes last, since it would refuse.
         """
-        if not self.foreign.intersection(voters):
+        if (self.foreign | self.unfit).isdisjoint(voters):
             return None
-        return next((voter for voter in voters if voter in self.live - self.foreign - self.silent), None)
+        present = [voter for voter in voters if voter in self.live - self.foreign - self.silent]
+        return min(present, key=lambda voter: voter in self.unfit, default=None)
 
 
 MOST_TROUBLES: Final = 100  # the most topics for which a member reports handler problems

@@ -50,7 +50,9 @@ class Snapshots:
         return self._installing
 
     def receive(self, message: SnapshotMessage, reply: LightFuture) -> None:
-        if isinstance(message, TakeSnapshot):
+        if isinstance(message, TakeSnapshot) and self._transfer.is_odd():
+            reply.fail(InvalidRequest("this replica is odd, so it sends its state to nobody; start the other voters"))
+        elif isinstance(message, TakeSnapshot):
             self._transfer.take((message.peer in self.foreign) is not message.other, reply)
         elif isinstance(message, MakeDurable):
             self._writer.ask(MakeSafe(), block=False).pass_to(reply)

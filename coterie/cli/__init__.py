@@ -98,9 +98,35 @@ def restart(data: Path | None) -> None:
     """
     from coterie.node.ipc.messages import Restart
 
+    ask_node(_data_directory(data), Restart())
+
+
+@command("replace", "--data /var/lib/orders", "--data /var/lib/orders --keep")
+@flag("data", "Data directory of the node. Default: .coterie of the current project.", type=PATH, metavar="DIRECTORY")
+@click.option("--keep", is_flag=True, help="Keep this replica's state, and mark the replicas that differ from it as odd.")
+def replace(data: Path | None, keep: bool) -> None:
+    """Give the running replica on this machine the state of the others.
+
+    Use it when the status says that this replica is odd. The node restarts, moves its files aside, and gets a copy from the leader.
+    The command refuses if the other replicas can't supply that copy, or can't form a quorum meanwhile.
+    """
+    from coterie.node.ipc.messages import Replace
+
+    done = ask_node(_data_directory(data), Replace(keep))
+    if keep:
+        click.echo(
+            f"{done.node} keeps its state. Now run `coterie replace` on the host of each odd replica in turn: {', '.join(done.overruled)}"
+        )
+    elif done.restarts:
+        click.echo(f"{done.node} restarts, and gets a copy from the leader; `coterie status` shows when it has caught up")
+    else:
+        click.echo(f"restart the process of {done.node}, and it gets a copy from the leader")
+
+
+def _data_directory(data: Path | None) -> Path:
     if (directory := data or development_directory()) is None:
         raise CommandError("there is no .coterie in this directory or above; give the node's data directory with --data")
-    ask_node(directory, Restart())
+    return directory
 
 
 @command("secret", "", "> /run/secrets/coterie")
@@ -188,6 +214,7 @@ for each in (
     run_command,
     worker_command,
     restart,
+    replace,
     secret,
     tls_commands,
     token,

@@ -63,6 +63,8 @@ class Backup:
             raise InvalidRequest(
                 f"{me} has not caught up, so its records may be incomplete; back up another server, or try again later. {INSIST}"
             )
+        if (odd := self._components.fitness.signs.odd) and not self._insists:
+            raise InvalidRequest(f"{me} is the odd replica: {odd}. Back up another server. {INSIST}")
         caught_up = LightFuture()
         deadline = time.monotonic() + PATIENCE
         router.place(RoutedRequest("backup", caught_up, deadline, self._ask_self, self._ask_leader, foreign=self._follow_foreign))

@@ -6,7 +6,7 @@ Both the question and the answer use this node's own connection, which a firewal
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
@@ -106,17 +106,23 @@ class CallBacks:
             if report.closed:
                 self._ask_at[voter] = asked_at + RECHECK
 
-    def change_leader(self, may_lead: bool, now: float) -> None:
-        """Replace a leader that a majority can't call, or whose disk is slow."""
+    def change_leader(self, may_lead: bool, now: float, heirs_of_odd: Sequence[str] = ()) -> None:
+        """Replace a leader that a majority can't call, is odd, or has a slow disk."""
         observed = self._observed
         topology = observed.topology
         if now < self._change_at:
             return
-        if topology.leads and not may_lead and (heirs := self.verdict.heirs or observed.faster_voters):
+        if topology.leads and not may_lead and (heirs := self.verdict.heirs or heirs_of_odd or observed.faster_voters):
             self._change_at = now + CHANGE_PAUSE
             heir = heirs[self._attempts % len(heirs)]  # one of them may refuse, for example with a full disk
             self._attempts += 1
-            why = "to which a majority can't connect" if self.verdict.heirs else "whose disk is slow"
+            why = (
+                "to which a majority can't connect"
+                if self.verdict.heirs
+                else "whose state differs"
+                if heirs_of_odd
+                else "whose disk is slow"
+            )
             self._requested("", f"{observed.me}, {why}")
             self._components.raft.ask(TransferLeadership(heir), block=False)
         elif may_lead and not self.verdict.suspect and replaces_leader(observed.me, topology, observed.membership.members):

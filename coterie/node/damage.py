@@ -14,9 +14,9 @@ from typing import Final
 from coterie.actors.messages import TransferLeadership
 from coterie.actors.quorum.topology import Observed
 from coterie.actors.runtime import LightFuture, run_in_thread
-from coterie.node.fitness import lagging_members, repair_obstacle, sound_members
+from coterie.node.fitness import lagging_members, repair_obstacle, sound_members, voting_members
 from coterie.node.maintenance.live_steps import BUFFER, LOG
-from coterie.node.maintenance.repair import cannot_replace, describe_damage, drop_old_copies, lacks_room
+from coterie.node.maintenance.repair import REQUESTED, cannot_replace, describe_damage, drop_old_copies, lacks_room
 from coterie.node.messages import DamageFound, DamageSuspected, SetProblem
 from coterie.node.start import Components
 from coterie.node.warnings import RECENT
@@ -61,10 +61,11 @@ class DamageControl:
         self._ask_at = -math.inf
         self._has_old_copies = bool(components.repair)
         if components.repair:
+            files = "its files" if components.repair.endswith(REQUESTED) else "damaged files"
             set_problem(
                 SetProblem(
                     "repaired",
-                    warning_kinds.REPAIRED(f"{observed.me} has replaced damaged files: {components.repair}"),
+                    warning_kinds.REPAIRED(f"{observed.me} has replaced {files}: {components.repair}"),
                     time.monotonic() + RECENT,
                 )
             )
@@ -84,7 +85,18 @@ class DamageControl:
     def suspected(self, message: DamageSuspected) -> None:
         """Check the files in the background."""
         if BUFFER not in self._damage and (self._checking is None or self._checking.done):
-            self._checking = run_in_thread(f"{self._observed.me}/damage", partial(self._components.suspicions.settle, message.sign))
+            self._checking = run_in_thread(f"{self._observed.me}/damage", partial(self._components.suspicions.settle, *message))
+
+    def obstacle_to_replacing(self) -> str:
+        """Return why this host can't take a new copy of its files, or ""."""
+        log = self._components.stores["raft"].path
+        buffer = self._components.stores["buffer"].path
+        return cannot_replace(buffer) or lacks_room([buffer, log], self._components.config.disk_reserve)
+
+    def replace(self) -> None:
+        """Treat the buffer as damaged, because an operator asks for that."""
+        self._components.note_replacement()
+        self.found(DamageFound(BUFFER, REQUESTED))
 
     def caught_up(self) -> None:
         if self._has_old_copies and not self._damage and not self._observed.raft.in_doubt:
@@ -105,7 +117,9 @@ class DamageControl:
         # A member outside the quorum knows only the leader. Its next start asks that for the voters.
         voters = [voter.id for voter in topology.voters] or [topology.leader_id]
         self._watch_lag(now)
-        obstacle = repair_obstacle(me, voters, sound if topology.leader_id else frozenset(), self._lagging)
+        voting = voting_members(self._observed.membership.members) - raft.doubtful - raft.silent
+        has_source = topology.leader_id and not sound.isdisjoint(voters)  # an odd voter helps to commit, but sends no copy
+        obstacle = repair_obstacle(me, voters, voting if has_source else frozenset(), self._lagging)
         self._watch_backlog(now)
         obstacle = obstacle or self._disk_obstacle() or self._own_obstacle()
         self.heirs = sorted(sound.intersection(voters) - topology.foreign - self._lagging)
@@ -159,12 +173,9 @@ class DamageControl:
             self._search_at = now + BACKLOG_PAUSE
 
     def _disk_obstacle(self) -> str:
-        log = self._components.stores["raft"].path
-        buffer = self._components.stores["buffer"].path
-        reserve = self._components.config.disk_reserve
         if BUFFER in self._damage:
-            return cannot_replace(buffer) or lacks_room([buffer, log], reserve)
-        return lacks_room([log], reserve)
+            return self.obstacle_to_replacing()
+        return lacks_room([self._components.stores["raft"].path], self._components.config.disk_reserve)
 
     def _own_obstacle(self) -> str:
         if self._components.repair_failure:

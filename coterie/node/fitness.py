@@ -31,6 +31,7 @@ class Cause(Enum):
     DAMAGED = "damaged"
     UNREACHABLE = "unreachable"
     CUT_OFF = "cut_off"
+    ODD = "odd"
     BEHIND = "behind"
     NO_LEADER = "no_leader"
 
@@ -42,6 +43,7 @@ SICKNESSES: Final = {
     Cause.DAMAGED: "its files are damaged, and it gets a good copy when it restarts; check its disk",
     Cause.UNREACHABLE: "the other nodes can't connect to it; check the firewall for its incoming connections",
     Cause.CUT_OFF: "it can't reach the gRPC port of the leader; check the firewall, the leader's grpc_addr and the certificates",
+    Cause.ODD: "its shared state differs from that of the other replicas; run `coterie replace` on its host",
 }
 # Why a node keeps damaged files. Only the first may name that command, which would split a cluster.
 SOLE_VOTER: Final = (
@@ -63,6 +65,7 @@ class Signs(NamedTuple):
         damaged: It has `damage`, and the others can do without it.
         unreachable: A majority can't call it.
         cut_off: It can't call the leader.
+        odd: Its shared state differs from that of the other replicas.
         behind: It has not yet joined or caught up.
         low_disk: It is below its reserve. It still serves, so that a cluster without space can drain its backlog.
         damage: Its files are damaged. It still serves what is intact while the others need it.
@@ -78,6 +81,7 @@ class Signs(NamedTuple):
     damaged: str = ""
     unreachable: str = ""
     cut_off: str = ""
+    odd: str = ""
     behind: str = ""
     no_leader: str = ""
     low_disk: str = ""
@@ -106,7 +110,13 @@ class Fitness(NamedTuple):
     @property
     def may_lead(self) -> bool:
         """Whether the other nodes could work with this one as their leader."""
-        return not (self.signs.disk_full or self.signs.disk_stalled or self.signs.unreachable or self.signs.better_leader)
+        signs = self.signs
+        return not (signs.disk_full or signs.disk_stalled or signs.unreachable or signs.odd or signs.better_leader)
+
+    @property
+    def helps_repair(self) -> bool:
+        """Whether the quorum can count on this node while another one replaces its files."""
+        return self.cause in (None, Cause.ODD) and not (self.signs.behind or self.signs.no_leader or self.signs.damage)
 
     @property
     def condition(self) -> Condition:
@@ -128,6 +138,8 @@ class Fitness(NamedTuple):
         if self.cause is Cause.DISK_FULL:
             text = f"the disk of {node} is full, so it takes no new work; free space on it, or use another host"
             return DiskFull(f"{text}. {largest}" if largest else text, reason=UNFIT)
+        if self.signs.odd:
+            return NoQuorum(f"{node} takes no new work: {self.signs.odd}; use another host", reason=UNFIT)
         # Without a leader, nothing is proposed, so a request can safely wait for a slow disk.
         left_behind = self.cause is Cause.DISK_STALLED and not self.signs.no_leader
         gets_no_log = self.cause is Cause.UNREACHABLE and self.signs.no_leader
@@ -153,6 +165,12 @@ def judge(signs: Signs) -> Fitness:
 def sound_members(members: Iterable[Member]) -> frozenset[str]:
     """Return the members that are alive, fit and undamaged."""
     return frozenset(each.id for each in members if each.state == "alive" and META_UNFIT not in each.meta and META_DAMAGED not in each.meta)
+
+
+def voting_members(members: Iterable[Member]) -> frozenset[str]:
+    """Return the sound members, and those whose only fault is that they are odd."""
+    intact = (each for each in members if each.state == "alive" and META_DAMAGED not in each.meta)
+    return frozenset(each.id for each in intact if each.meta.get(META_UNFIT) in (None, Cause.ODD.value))
 
 
 def lagging_members(status: ClusterStatus, index: int) -> frozenset[str]:

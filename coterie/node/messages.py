@@ -92,6 +92,19 @@ class DamageSuspected(NamedTuple):
     """Something has happened that damage would explain. See `Suspicions.settle`."""
 
     sign: str
+    is_reported: bool = False
+
+
+class Compared(NamedTuple):
+    """The comparison of the replicas has a new verdict.
+
+    Attributes:
+        odd: Why this replica is odd, or "".
+        rivals: The voters that differ from this one, if nobody can tell who is odd.
+    """
+
+    odd: str = ""
+    rivals: tuple[str, ...] = ()
 
 
 class CheckTracer(NamedTuple):
@@ -115,6 +128,7 @@ SupervisorMessage = (
     | SetProblem
     | DamageFound
     | DamageSuspected
+    | Compared
     | CheckTracer
     | Crash
 )

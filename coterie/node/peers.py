@@ -62,6 +62,7 @@ class Peers:
         replication: None until publishing has started. Until then, other nodes get NotLeader.
         warnings: The warnings of other members.
         call_back: See `NodePorts`. The supervisor sets it.
+        compare: See `NodePorts`. Set it before `node_ports`.
         direct: Serves the direct streams of other voters.
     """
 
@@ -70,6 +71,7 @@ class Peers:
         self.replication: Replication | None = None
         self.warnings = MemberWarnings()
         self.call_back: Callable[[str, str, str], tuple[Sequence[str], bool]] = refuse
+        self.compare: Callable[[bytes], bytes] = refuse
         self._node_id, self._client, self._directory = node_id, client, directory
         self.direct = DirectService(
             node_id, NodePorts(self._forwarded, self._session_closed, self._acks_arrived, read_from=self._read_from)
@@ -266,6 +268,7 @@ class Peers:
             read_from=self._read_from,
             renew=self._renew_lease,
             outcomes=self._outcomes,
+            compare=self.compare,
             state=self._handler_state,
             reach=state.reach,
             whole=state.whole,

@@ -54,6 +54,7 @@ from coterie.proto.command import COMMANDS_TOPIC, STATE_TOPIC
 from coterie.proto.status_warnings import StatusWarning
 from coterie.state.actor import Neighbours, StateActor, StateMessage, StateSettings
 from coterie.state.commands import skip_command
+from coterie.state.digests import Digests
 from coterie.state.limits import SetLimits
 
 STOP_PATIENCE: Final = 6.0  # seconds for each actor to stop; long enough for delivery, which waits for the handler
@@ -168,6 +169,9 @@ class Replication:
         refusal: Callable[[], CoterieError | None] = lambda: None,
         rule_failed: Callable[[str, bool], object] = lambda sign, read_disk: None,
         query_failed: Callable[[str], object] = lambda sign: None,
+        digests: Digests | None = None,
+        is_odd: Callable[[], bool] = lambda: False,
+        needs_copy: bool = False,
         metrics: ReplicationMetrics | None = None,
         on_crash: Callable[[Crash], None] | None = None,
     ) -> None:
@@ -178,12 +182,16 @@ class Replication:
         self._refusal = refusal
         self._rule_failed = rule_failed
         self._query_failed = query_failed
+        self._digests = digests or Digests()
+        self._is_odd = is_odd
+        self._needs_copy = needs_copy
         self._state_position = 0
         self._actors: dict[str, Ref[Any]] = {}  # {concern: actor}, in the order in which the actors stop
         self._started = threading.Event()  # an actor may call for another one that starts later, and must wait for it
         directory = settings.delivery.directory
         self._cursors = KeptPositions(directory / HANDLERS_FILE if directory is not None else None)
         self._transfer = StateTransfer(node, buffer, directory, lacks_room)
+        self._transfer.is_odd = is_odd
         self._machine, self._state = recovered(buffer, past)
         limits = settings.delivery.limits
         self.hub = FollowHub(buffer, self._state)
@@ -316,6 +324,7 @@ class Replication:
             snapshot_bytes=delivery.snapshot_bytes,
             report_every=max(1, delivery.limits.window // 4),
             limits=self._settings.limits,
+            needs_copy=self._needs_copy,
         )
         others = Neighbours(
             lacks_room=self._any_lacks_room,
@@ -332,6 +341,8 @@ class Replication:
             report=self._state_moved,
             rule_failed=self._rule_failed,
             query_failed=self._query_failed,
+            is_odd=self._is_odd,
+            digests=self._digests,
         )
         return StateActor.start(self._node, max(0, stored.next_seq - 1) if stored is not None else 0, settings, others, self._on_crash)
 
@@ -404,7 +415,7 @@ class Replication:
         if head is None or head.index < at_least:
             return None
         if channel == STATE_TOPIC:
-            return self._transfer.shared_state()
+            return None if self._is_odd() else self._transfer.shared_state()
         blocks = (self._buffer.block(head.index, number, channel) for number in range(head.blocks))
         return head, takewhile(lambda block: block is not None, blocks)  # type: ignore[arg-type]
 

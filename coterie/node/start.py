@@ -60,15 +60,17 @@ from coterie.mesh.broadcasts.actor import LiveActor, LiveActorMessage
 from coterie.mesh.cache.actor import AwaitHandover, CacheActor, CacheMessage, Offered
 from coterie.mesh.cache.mirror import LONGEST_LEASE
 from coterie.mesh.streams import Mesh
+from coterie.node.comparison import Comparison
 from coterie.node.fitness import Fitness
 from coterie.node.interop import Interop
 from coterie.node.maintenance.findings import Finding
 from coterie.node.maintenance.live_check import check_running
 from coterie.node.maintenance.live_steps import BUFFER, LOG
+from coterie.node.maintenance.own_files import REPLACED_FILE
 from coterie.node.maintenance.protection import Protection
 from coterie.node.maintenance.repair import describe_damage, open_stores
 from coterie.node.maintenance.routine_check import RoutineCheck
-from coterie.node.maintenance.stores import BACKLOG, leave_second_cluster, note_crash, note_damage, read_entries, set_mark
+from coterie.node.maintenance.stores import BACKLOG, REPLACE, leave_second_cluster, note_crash, note_damage, read_entries, set_mark
 from coterie.node.messages import DamageFound, DamageSuspected, LeaderReported, MembershipChanged, QuorumFileFailed, RaftChanged, SetProblem
 from coterie.node.metrics.metrics import Metrics
 from coterie.node.operations.http_paths import feature_paths
@@ -131,6 +133,7 @@ class Components:
     live: Ref[LiveActorMessage]
     client: NodeClient
     interop: Interop
+    comparison: Comparison
 
     def __init__(self, config: Config, supervisor: ClusterRef, on_crash: Callable[[Crash], None]) -> None:
         self.config, self._supervisor, self.on_crash = config, supervisor, on_crash
@@ -207,6 +210,8 @@ class Components:
             self.stores["buffer"].report_damage(lambda error: self._supervisor.send(DamageFound(BUFFER, str(error))))
         self._open_routine_check()
         self._open_protection(buffer)
+        self.comparison.start()
+        self._closing.append(self.comparison.close)
         for handler, ours in start_handlers(config.app_handlers):
             self.app_handlers.append(handler)
             if ours:
@@ -340,6 +345,7 @@ class Components:
         self._closing.append(self.interop.close)
         self.peers = Peers(config.node_id, self.client, self.data_path, self.tls)
         self._closing.append(self.peers.close)
+        self._open_comparison(log)
         self.mesh = Mesh(config.node_id, self.tls, self.peers.direct.accept)
         self._closing.append(self.mesh.close)
         # Before Raft, whose port takes the streams of other members.
@@ -383,6 +389,14 @@ class Components:
         where: ManagementAddresses = server.ask(OpenServers())
         self.addresses |= {"http": where.http, "grpc": where.grpc, "mgmt": where.mgmt}
 
+    def _open_comparison(self, log: RaftLog) -> None:
+        self.comparison = Comparison(
+            self.config.node_id, self.client.compare, lambda: self.peers.topology, lambda: self.fitness.helps_repair, self._supervisor.send
+        )
+        if self.stores:
+            self.comparison.load(self.stores["buffer"].path, log.hard_state().term)
+        self.peers.compare = self.comparison.answer
+
     def _condition(self) -> Condition:
         actor = self._supervisor.actor
         return actor.condition() if actor is not None else Condition("stopping", "this node has stopped")
@@ -405,6 +419,9 @@ class Components:
             refusal=self.refusal,
             rule_failed=self._rule_failed,
             query_failed=lambda sign: self._supervisor.send(DamageSuspected(sign)),
+            digests=self.comparison.digests,
+            is_odd=lambda: bool(self.comparison.odd),
+            needs_copy=bool(self.stores) and (self.stores["buffer"].path / REPLACED_FILE).exists(),
             metrics=self.metrics,
             on_crash=self.on_crash,
         )
@@ -589,6 +606,11 @@ class Components:
         """Make the next start check the stores. See `stores.note_damage`."""
         if self.directory is not None:
             self._try(partial(note_damage, self.directory.path, store, stopped), "noting the damage")
+
+    def note_replacement(self) -> None:
+        """Make the next start replace the stores, although they may be intact."""
+        if self.directory is not None:
+            self._try(partial(set_mark, self.directory.path, REPLACE, True), "noting the replacement")
 
     def note_backlog(self, present: bool) -> None:
         """Tell the next start whether a repair would lose unhandled records."""

@@ -72,11 +72,14 @@ from coterie.node.backups import Backup
 from coterie.node.call_back import CallBacks
 from coterie.node.catch_up import CatchUp
 from coterie.node.damage import DamageControl
+from coterie.node.differences import Differences
 from coterie.node.events import Elections, Journal
 from coterie.node.fitness import SOLE_VOTER, Cause, Signs, judge
+from coterie.node.ipc.messages import Replace
 from coterie.node.maintenance.live_steps import BUFFER, LOG
 from coterie.node.messages import (
     CheckTracer,
+    Compared,
     DamageFound,
     DamageSuspected,
     GetReadiness,
@@ -138,6 +141,7 @@ class Supervisor(Actor[SupervisorMessage]):
     _catch_up: CatchUp
     _call_backs: CallBacks
     _damage: DamageControl
+    _differences: Differences
     _requests: Requests
     _disks: DiskWatch
     _status: StatusReporter
@@ -254,6 +258,7 @@ class Supervisor(Actor[SupervisorMessage]):
             lambda: self._update_meta(observed.topology.leads),
         )
         self._damage = DamageControl(components, observed, self._set_problem)
+        self._differences = Differences(components, observed, self._damage, self._set_problem, self.when_done)
         self._metrics = MetricsUpdater(components, observed, ref, self.when_done)
         ref.commands, ref.reads = components.commands, components.reads
         ref.state, ref.cache = components.replication.state, components.cache
@@ -385,6 +390,7 @@ class Supervisor(Actor[SupervisorMessage]):
             damaged=self._damage.leaving,
             unreachable=self._unreachable,
             cut_off=self._status.probe.warning(),
+            odd=self._differences.reason,
             behind=self._waits_for(),
             no_leader="" if leader else NO_LEADER,
             low_disk=self._disks.lacks_room,
@@ -490,7 +496,7 @@ class Supervisor(Actor[SupervisorMessage]):
             self._check_reachability(now)
             self._check_damage(now)
             self._update_health()
-            self._call_backs.change_leader(self._components.fitness.may_lead, now)
+            self._call_backs.change_leader(self._components.fitness.may_lead, now, self._differences.heirs)
         if self._fatal is None:
             self._quorum.on_wake(now)
             if now >= self._tracer_at:
@@ -539,6 +545,10 @@ class Supervisor(Actor[SupervisorMessage]):
     def _damage_found(self, message: DamageFound) -> None:
         self._damage.found(message)
         self._check_damage(time.monotonic())
+        self._update_health()
+
+    def _compared(self, message: Compared) -> None:
+        self._differences.compared(message)
         self._update_health()
 
     def _check_damage(self, now: float) -> None:
@@ -791,6 +801,7 @@ _INTERNAL: Final[dict[type, Callable[[Supervisor, Any], Any]]] = {
     QuorumFileFailed: lambda self, message: self._quorum.file_failed(message.error),
     DamageFound: Supervisor._damage_found,
     DamageSuspected: lambda self, message: self._damage.suspected(message),
+    Compared: Supervisor._compared,
     SetProblem: Supervisor._set_problem,
     CheckTracer: lambda self, _: self._check_tracer() if self._fatal is None else None,
     Crash: Supervisor._crash,
@@ -824,5 +835,6 @@ _REQUESTS: Final[dict[type, Callable[[Supervisor, Any, LightFuture], object]]] =
     SetRetention: lambda self, message, reply: self._requests.change_topics(message, reply),
     GetRaftReport: lambda self, message, reply: self._requests.report(reply),
     TakeBackup: Supervisor._back_up,
+    Replace: lambda self, message, reply: self._differences.replace(message, reply, self.restart is not None),
     Status: lambda self, message, reply: self._status.answer(message, reply),
 }

@@ -22,7 +22,16 @@ from coterie.actors.membership.member_store import MemberStore
 from coterie.actors.membership.messages import GetMembership, MembershipView
 from coterie.actors.messages import ClusterStatus
 from coterie.actors.quorum.topology import LIVE, META_CLUSTER, META_GRPC, SOME_CLUSTER, is_foreign, leader_by_gossip
-from coterie.node.fitness import NO_HEALTHY_QUORUM, SOLE_VOTER, Signs, judge, lagging_members, repair_obstacle, sound_members
+from coterie.node.fitness import (
+    NO_HEALTHY_QUORUM,
+    SOLE_VOTER,
+    Signs,
+    judge,
+    lagging_members,
+    repair_obstacle,
+    sound_members,
+    voting_members,
+)
 from coterie.node.maintenance.repair import NO_PEERS
 from coterie.proto.gossip_security import Security
 from coterie.transport.addresses import NodeAddress
@@ -96,4 +105,4 @@ class Survey:
         status: ClusterStatus = client.status(NodeAddress(live[leader][META_GRPC], leader), CALL_PATIENCE).get(timeout=2 * CALL_PATIENCE)
         current = [member.id for member in status.members if member.suffrage == "voter"]
         lagging = lagging_members(status, status.commit_index)
-        return status.healthy and status.leader_id == leader and not repair_obstacle(me, current, sound, lagging)
+        return status.healthy and status.leader_id == leader and not repair_obstacle(me, current, voting_members(view.members), lagging)

@@ -44,11 +44,12 @@ class Suspicions:
         """
         self._start_covers = time.monotonic() + MIN_PAUSE
 
-    def settle(self, sign: str) -> dict[str, str]:
+    def settle(self, sign: str, is_reported: bool = False) -> dict[str, str]:
         """Report and return the damage, or raise an alert if there is none. Blocks.
 
         Args:
             sign: What has happened, without the details that differ each time.
+            is_reported: Whether the status shows the sign already, so that it needs no alert.
 
         Raises:
             StorageError: The check could not run.
@@ -61,7 +62,7 @@ class Suspicions:
                 self._cleared[sign] = now + max(MIN_PAUSE, PAUSE_SHARE * (now - began))
                 for where, what in self._damage.items():
                     self._report(DamageFound(where, what))
-                if not self._damage:
+                if not self._damage and not is_reported:
                     self.alert(f"{sign}, and a check found no damage")
             return self._damage
 

@@ -38,6 +38,7 @@ from coterie.proto.formats import FORMAT_8
 from coterie.proto.status_warnings import NO_WARNING, StatusWarning
 from coterie.state.commits import REFUSE_WEIGHT, RETRY_SHARE, Commit, CommitSize, stored_state
 from coterie.state.core import StateCore, StateCoreMessage, may_wait
+from coterie.state.digests import Digests
 from coterie.state.durable.table import FORMAT_MARKS
 from coterie.state.limits import SetLimits
 from coterie.state.messages import ProcessEnded, RenewLease, StateCommand, StateRead, StoreState
@@ -66,6 +67,7 @@ class StateSettings:
         timeout: Seconds for requests that set none.
         directory: The data directory, if any.
         report_every: Commands after which the node reports its position. A leader of version 0.1.0 waits for that, within its window.
+        needs_copy: The first state must come from another node. An operator may have chosen that over what the commands give.
     """
 
     timeout: float
@@ -74,6 +76,7 @@ class StateSettings:
     snapshot_bytes: int
     report_every: int
     limits: SetLimits = attrs.field(factory=SetLimits)
+    needs_copy: bool = False
 
 
 @attrs.frozen(kw_only=True)
@@ -101,6 +104,8 @@ class Neighbours:
     query_failed: Callable[[str], object] = lambda sign: None
     ask_outcomes: Callable[[bytes, float], LightFuture] = lambda question, timeout: LightFuture()
     lacks_room: Callable[[], bool] = lambda: False
+    is_odd: Callable[[], bool] = lambda: False
+    digests: Digests = attrs.field(factory=Digests)
 
 
 class StateActor(Actor[StateMessage]):
@@ -137,11 +142,14 @@ class StateActor(Actor[StateMessage]):
             rule_failed=others.rule_failed,
             query_failed=others.query_failed,
             lacks_room=others.lacks_room,
+            is_odd=others.is_odd,
         )
         self.core = StateCore(node, os.urandom(ORIGIN_BYTES), settings.timeout, ports, settings.limits)
+        self.core.digests = others.digests
         self._progress = self.core.progress
         self._progress.stored = stored
         self._snapshots = Snapshots(others.buffer, STATE_TOPIC, settings.snapshot_every, settings.snapshot_bytes)
+        self._own_index = self._snapshots.index  # of the state that this node had stored. It loads a later one only from another node
         self._batches: deque[NewBatch] = deque()  # in order, but there may be gaps between them
         self._held = 0  # bytes in `_batches`
         self._log_index = 0  # the Raft index of the last applied command
@@ -336,6 +344,10 @@ class StateActor(Actor[StateMessage]):
         progress, batches = self._progress, self._batches
         if not self.may_block and progress.stored - progress.applied > FEW:
             return
+        if self._settings.needs_copy and not progress.applied:
+            if self._can_apply and self.may_block:
+                self._replace_missing(1)
+            return
         until = progress.applied + most
         while self._can_apply and progress.applied < until:
             if batches and batches[0].last_seq <= progress.applied:
@@ -513,6 +525,8 @@ class StateActor(Actor[StateMessage]):
             replaced = self.core.state
             self.core.restore(*loaded.get())
             replaced.tables.close()
+            if self._progress.applied > self._own_index:
+                self.core.digests.copied_at = max(self._progress.stored, self._progress.applied)
             self._snapshots.refresh()
             self._use_snapshot()  # another one may have arrived meanwhile
         elif isinstance(loaded.error, Replaced):

@@ -61,6 +61,7 @@ from coterie.state.commands import (
     format_needed,
 )
 from coterie.state.declarations import Effect, ops_with
+from coterie.state.digests import Digests, Span
 from coterie.state.durable import node as actor_node
 from coterie.state.durable import reports as actor_reports
 from coterie.state.durable.commands import KEYS, BeginFormat, FireTimers
@@ -148,6 +149,7 @@ class StateCore:
         self.counters = {"commands_failed": 0, "commands_repeated": 0, "commands_expired": 0, "commands_malformed": 0}
         self.uncommitted = ""  # why too many changes wait for a commit. Until it succeeds, the node refuses new work
         self.needs = NeedReports()
+        self.digests = Digests()
         self._has_leader = self._leads = False
         self._reads = CurrentReads(CHANNEL, ports, self.progress)
         self._proposals = Proposals(origin, timeout, ports.propose, self._reads, lambda: self.sessions)
@@ -317,9 +319,16 @@ class StateCore:
             stands_aside = request.is_portable and self._aside.others_serve
             if stands_aside and (refusal := self._ports.refusal()) is not None and self._tasks.is_claim(request.commands):
                 raise refusal  # the task could not read or lock here, so another host must run it
+            if not request.continues and not request.ops.isdisjoint(ADDING):
+                self._check_not_odd()
             if self.uncommitted and not request.continues and not request.ops.isdisjoint(ADDING):
                 raise Overloaded(f"{self._node} takes no new work, and nothing was changed: {self.uncommitted}")
         self._proposals.add(request)
+
+    def _check_not_odd(self) -> None:
+        """Raise an error if the answer would come from a state that the others lack."""
+        if self._ports.is_odd() and (refusal := self._ports.refusal()) is not None:
+            raise refusal
 
     def _check_able_to_own(self) -> None:
         """Raise an error if a process could not learn of its item, or keep it."""
@@ -366,6 +375,8 @@ class StateCore:
         state.actors.clock.entry = entry
         state.actors.clock.time = time
         postponed = () if self._may_read else TABLE_OPS
+        is_compared = state.format >= FORMAT_14
+        epoch = state.epoch
         try:
             for record in records:
                 if not self._apply(index + 1, record if record.__class__ is bytes else record[0], postponed):
@@ -378,6 +389,9 @@ class StateCore:
         except StorageError as error:  # the state has half a command, so nothing may continue, commit or read it
             self.fail(f"command {index + 1} can't be applied: {error}")
             raise
+        written = state.take_written()
+        if is_compared and index > self.progress.applied:
+            self.digests.add(Span(self.progress.applied + 1, index, time, epoch), written)
         if postponed and index == self.progress.applied:
             return
         now = self._ports.now()
@@ -456,6 +470,7 @@ class StateCore:
         self.sessions, self.progress.error = sessions, None
         self._proposals.tracker.skipped(self.progress.applied, sessions)
         self.uncommitted = ""
+        self.digests.in_use = state.format >= FORMAT_14
         self.progress.advance(index, self._ports.now())
         self._processes.wake_at = -math.inf
         self._leading.restored(state)
@@ -481,6 +496,7 @@ class StateCore:
         if message.consistency == "local":
             self._answer(message, reply)
         else:
+            self._check_not_odd()
             self._reads.add(
                 WaitingRead(message.op, size, reply, self._ports.now() + timeout, partial(self._answer, message, reply), timeout)
             )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
+from zlib import crc32
 
 import msgspec
 
@@ -62,6 +63,7 @@ class MapTable(dict[str, dict[str, StoredValue]]):
         self.limits = BEFORE_FORMAT_8
         self.size = self.expiring = 0
         self.has_positions = False
+        self.written = 0  # as in `Tables`
         self.unsaved: set[tuple[str, str]] | None = None  # the keys that have changed since the last commit. None: there was none
 
     def entry(self, name: str, key: str) -> StoredValue | None:
@@ -82,6 +84,7 @@ class MapTable(dict[str, dict[str, StoredValue]]):
         self.setdefault(name, {})[key] = StoredValue(value, index, ttl)
         if self.unsaved is not None:
             self.unsaved.add((name, key))
+        self.written += crc32(value, _checksum(name, key, index))
         self._changed(KeyChanged(name, key, value, index, ttl))
         return Done(index)
 
@@ -115,6 +118,7 @@ class MapTable(dict[str, dict[str, StoredValue]]):
             del self[name]
         if self.unsaved is not None:
             self.unsaved.add((name, key))
+        self.written += _checksum(name, key, index) << 32
         self._changed(KeyChanged(name, key, None, index, expired=expired))
         return Done(index)
 
@@ -122,6 +126,10 @@ class MapTable(dict[str, dict[str, StoredValue]]):
 def sorted_keys(entries: Mapping[str, StoredValue], prefix: str = "") -> list[str]:
     """Return the keys that begin with `prefix`, sorted."""
     return list(sorted_in_parts(key for key in entries if key.startswith(prefix)))
+
+
+def _checksum(name: str, key: str, revision: int) -> int:
+    return crc32(f"{name}\0{key}\0{revision}".encode())
 
 
 def _size(name: str, key: str, value: bytes) -> int:

@@ -35,6 +35,7 @@ class Ports(ChannelPorts):
             raises StorageError if they are damaged.
         query_failed: Reports a query that damage may have broken.
         lacks_room: Returns whether a disk of this node is below its reserve.
+        is_odd: Returns whether this replica's state differs from that of the others. It then has a `refusal`.
     """
 
     log: Log
@@ -51,3 +52,4 @@ class Ports(ChannelPorts):
     rule_failed: Callable[[str, bool], object] = lambda sign, read_disk: None
     query_failed: Callable[[str], object] = lambda sign: None
     lacks_room: Callable[[], bool] = lambda: False
+    is_odd: Callable[[], bool] = lambda: False

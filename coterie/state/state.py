@@ -276,6 +276,15 @@ class SharedState:
         """Whether the leader must remove keys or parts later."""
         return bool(self.maps.expiring or self.stores.expiring or self.stores.parts.closed)
 
+    def take_written(self) -> int:
+        """Return a checksum of the changes to rows and maps since the last call.
+
+        The checksums of consecutive commands add up to that of all of them.
+        """
+        written = self.tables.written + self.maps.written
+        self.tables.written = self.maps.written = 0
+        return written
+
     def applied(self, index: int) -> None:
         """Note that the command at `index` is applied, or failed on every node."""
         self.revision = index + self.skipped
@@ -459,6 +468,7 @@ class SharedState:
         state.stores.loaded()
         state.ownership.sort()
         state.tables.release()
+        state.take_written()  # no command has written the loaded rows
         return state
 
     def _load(self, kind: str, row: list[Any]) -> None:

@@ -58,6 +58,7 @@ class Kind(Generic[V]):
     salvage: Copied | Rebuilt
     name_bytes: int = 0  # the length of each table's name, without the digest of its actor
     ordered: bool = True  # False: only `get` reads it, which saves sorting
+    compared: bool = True  # False: replicas may differ in its rows, so `digests` leaves them out
     index_of: tuple[Kind[Any], ...] = ()  # the check demands one row for each row of these
 
     def __post_init__(self) -> None:

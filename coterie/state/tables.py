@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from hashlib import blake2b
 from itertools import chain, islice
 from typing import Any, Final, Generic, NamedTuple, TypeVar
+from zlib import crc32
 
 import msgspec
 from sortedcontainers import SortedList
@@ -70,6 +71,7 @@ class Table(Generic[V]):
         self._encode = kind.encode
         self._decode = kind.decode
         self._count = stored
+        self._seed = crc32(prefix) if kind.compared else None
         self._rows: dict[bytes, bytes] = {}  # the uncommitted rows, and a window of the first stored ones
         self._is_ordered = kind.ordered
         # The storage leaves out the damaged rows of such a table, so `_count` may differ from the rows that a read finds.
@@ -117,6 +119,8 @@ class Table(Generic[V]):
         tables = self._tables
         tables.changed[self.prefix] = self
         tables.weight += ROW_WEIGHT + len(data)
+        if self._seed is not None:
+            tables.written += crc32(data, crc32(key, self._seed))
 
     def remove(self, key: bytes) -> None:
         """Remove a key that is present."""
@@ -126,6 +130,8 @@ class Table(Generic[V]):
         if self._count or not self.is_dispensable:
             self._count -= 1
         tables = self._tables
+        if self._seed is not None:
+            tables.written += crc32(key, self._seed) << 32
         if (was_present := self._changed.get(key)) is None:
             self._changed[key] = True
             tables.changed[self.prefix] = self
@@ -148,6 +154,9 @@ class Table(Generic[V]):
             data = self._encode(value)
             self._tables.weight += len(data) - len(self._rows[key])
             self._rows[key] = data
+            if self._seed is not None:  # the same as in the other branch, since replicas commit at different times
+                of_key = crc32(key, self._seed)
+                self._tables.written += (of_key << 32) + crc32(data, of_key)
         else:
             self.remove(key)
             self.add(key, value)
@@ -289,6 +298,7 @@ class Tables:
     def __init__(self) -> None:
         self.storage: Storage | None = None  # None until the first commit
         self.weight = 0  # about the bytes of the changes since the last commit began
+        self.written = 0  # a sum of the checksums of all changes. See `SharedState.take_written`
         self.changed: dict[bytes, Table[Any]] = {}  # the tables with such changes, by prefix
         self._open: weakref.WeakValueDictionary[bytes, Table[Any]] = weakref.WeakValueDictionary()
         self._counts: dict[bytes, int] = {}  # the rows that the storage has, by prefix

@@ -67,6 +67,7 @@ groups:
             {{ if eq $labels.cause "disk_full" }}its disk is full
             {{- else if eq $labels.cause "disk_stalled" }}its disk does not answer
             {{- else if eq $labels.cause "damaged" }}its files are damaged
+            {{- else if eq $labels.cause "odd" }}its state differs from that of the other replicas
             {{- else if eq $labels.cause "unreachable" }}its incoming connections are dropped or refused
             {{- else }}it can't reach the leader{{ end }}
           description: "The node is not ready, and can't replace a voter that fails. It continues by itself after the repair."
@@ -736,7 +737,7 @@ groups:
           runbook: docs/reference/monitoring.md#coteriedatalost
 
       - alert: CoterieDamage
-        expr: coterie_problem{kind=~"damaged|repaired|rule_failed"} == 1
+        expr: coterie_problem{kind=~"damaged|repaired|rule_failed|replica_odd|replicas_differ"} == 1
         labels:
           severity: critical
         annotations:

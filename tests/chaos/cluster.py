@@ -20,6 +20,7 @@ from tests.chaos.faults import Copy, Cut, Fault, Freeze, Kill, Part, Pause, Repl
 from tests.chaos.hosts import Host, Worker
 from tests.chaos.locks import JOB_SOCKET, LOCK_SOCKET, Resource
 from tests.chaos.network import Network
+from tests.support.alarms import assert_replicas_agree
 from tests.support.networks import missing_requirement
 from tests.support.processes.failover import first_write
 from tests.support.processes.nodes import CommandFailed, Node, NodeFailed, ProcessCluster
@@ -298,3 +299,4 @@ def chaos_cluster(directory: Path, count: int, pause: float, **config: Any) -> I
         made.start()
         made.begin_clients(made.workers())
         yield made
+        assert_replicas_agree(directory)

@@ -30,6 +30,7 @@ from coterie import Cluster
 from coterie.actors.disk.presence import RUNNING_FILE
 from coterie.testing import wait_for_tasks
 from coterie.transport.secret import new_secret
+from tests.support.alarms import assert_replicas_agree
 from tests.support.ports import free_entry, free_port
 from tests.support.processes.nodes import node_of
 from tests.support.waiting import eventually
@@ -284,6 +285,7 @@ def main() -> None:
     print(f"in {directory}", flush=True)
     for hosts, server in itertools.product(options.hosts, options.servers):
         print(run(directory / f"{server}{hosts}", server, hosts, options.deploys, options.cache), flush=True)
+    assert_replicas_agree(directory)
     shutil.rmtree(directory)
 
 

@@ -27,6 +27,7 @@ from typing import Any, Final, NamedTuple
 
 from coterie import Publish
 from tests.chaos.calm import quiet
+from tests.support.alarms import assert_replicas_agree
 from tests.support.postgres import running_postgres
 from tests.support.processes.nodes import Node, ProcessCluster, node_of
 from tests.support.processes.worker import Recorder, Worker, main
@@ -173,6 +174,7 @@ def campaign() -> None:
                 node.program = "tests.chaos.endurance"
             with visited(Path(directory)) as others:
                 samples = run(cluster.start(), others, given.minutes, min(30, given.minutes * 2))
+            assert_replicas_agree(Path(directory))
         finally:
             for node in cluster.nodes:
                 node.kill()

@@ -32,6 +32,7 @@ from coterie.node.maintenance.stopped import stopped_node
 from coterie.node.maintenance.stores import read_entries
 from coterie.state.commits import stored_state
 from tests.chaos.filling import PATIENCE, ROOT, Server, add_messages, add_results, anonymous_mebibytes, check_results, drain
+from tests.support.alarms import assert_replicas_agree
 from tests.support.ports import free_address
 from tests.support.releases import checkout
 from tests.support.waiting import eventually
@@ -222,6 +223,7 @@ def main() -> None:
             run(Path(name), int(results * options.scale), int(messages * options.scale))
             alarms = [line for log in Path(name).glob("*.log") for line in log.read_text().splitlines() if "is damaged" in line]
             assert not alarms, alarms
+            assert_replicas_agree(Path(name))
         except BaseException:
             for log in sorted(Path(name).glob("*.log")):
                 lines = log.read_text().splitlines()

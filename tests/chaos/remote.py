@@ -30,6 +30,7 @@ from tests.chaos import remote_checks as checks
 from tests.chaos.__main__ import tell
 from tests.chaos.network import Network
 from tests.chaos.remote_program import TTL
+from tests.support.alarms import assert_replicas_agree
 from tests.support.networks import missing_requirement
 from tests.support.waiting import eventually
 
@@ -175,6 +176,7 @@ def run(directory: Path, rounds: int, seed: int) -> Counter[str]:
             results = finish(stage)
         finally:
             stage.end(signal.SIGKILL, stage.processes)
+    assert_replicas_agree(directory)
     for path in directory.glob("*.log"):
         log = path.read_text()
         assert log.count("Traceback") == log.count("errors.RunLost: "), f"{path} has a traceback"

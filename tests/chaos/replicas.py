@@ -31,6 +31,7 @@ from typing import Any, Final
 
 from coterie.transport.secret import new_secret
 from tests.chaos.replica import DOMAIN, NAME
+from tests.support.alarms import assert_replicas_agree
 from tests.support.networks import HOSTS, SUBNET, Machines, ip, missing_requirement
 from tests.support.processes.nodes import node_of
 from tests.support.waiting import eventually
@@ -275,6 +276,7 @@ def main() -> None:
         print(replace(root, size), flush=True)
     if "secret" in parts:
         print(other_secret(root), flush=True)
+    assert_replicas_agree(root)
     shutil.rmtree(root)
 
 

@@ -33,6 +33,7 @@ from tests.chaos.cluster import ChaosCluster
 from tests.chaos.faults import Draw, Fault, Freeze, Kill
 from tests.chaos.hosts import Host, Worker
 from tests.chaos.task_checks import Outage, check_tasks, read_tasks
+from tests.support.alarms import assert_replicas_agree
 from tests.support.lines import complete_lines
 
 HOSTS: Final = 3
@@ -133,6 +134,7 @@ def run_and_report(name: str, seed: int, campaign: Callable[[Path, Tell], Counte
     tell_with_time(f"seed {seed}, in {directory}")
     try:
         figures = campaign(directory, tell_with_time)
+        assert_replicas_agree(directory)
     except BaseException:  # noqa: BLE001 - any error fails the run, and the message must say where the data is
         traceback.print_exc()
         tell_with_time(f"VIOLATION, seed {seed}; the data is kept in {directory}")

@@ -165,6 +165,30 @@ class Restart(Request[bool]):
 
 
 @attrs.define(eq=False)
+class Replacement:
+    """The answer to `Replace`.
+
+    Attributes:
+        restarts: Whether the node restarts by itself to get its copy.
+        overruled: With `keep`, the replicas that are now odd.
+    """
+
+    node: str
+    restarts: bool = False
+    overruled: tuple[str, ...] = ()
+
+
+@attrs.define(eq=False)
+class Replace(Request[Replacement]):
+    """Replace the node's files with a copy from the other replicas.
+
+    With `keep`, make its state the right one instead. Raises InvalidRequest if that isn't safe.
+    """
+
+    keep: bool = False
+
+
+@attrs.define(eq=False)
 class Leaving:
     """The node is stopping, so processes keep new requests for the next node.
 

@@ -11,6 +11,8 @@ from coterie.actors.state_file import NAMED
 
 CHECKED_FILE: Final = "checked.json"
 UNHANDLED_FILE: Final = "unhandled.txt"  # in an old buffer, which only an operator may then delete
+STANDING_FILE: Final = "standing"  # in the buffer: how its shared state compares with that of the other replicas
+REPLACED_FILE: Final = "replaced"  # in the buffer: its first shared state must come from another node
 LOST_FILE: Final = "lost.json"  # the losses of a salvage, until `coterie recover` has shown them
 
 _NAMES: Final = node_id.HARMLESS | {

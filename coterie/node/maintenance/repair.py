@@ -27,11 +27,12 @@ from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.actors.reserve import SHARE
 from coterie.node.maintenance import rescue
 from coterie.node.maintenance.live_steps import BUFFER, LOG
-from coterie.node.maintenance.own_files import UNHANDLED_FILE
-from coterie.node.maintenance.stores import BACKLOG, STOPPED, Stores, forget_damage, note_damage, noted_damage, set_mark
+from coterie.node.maintenance.own_files import REPLACED_FILE, STANDING_FILE, UNHANDLED_FILE
+from coterie.node.maintenance.stores import BACKLOG, REPLACE, STOPPED, Stores, forget_damage, note_damage, noted_damage, set_mark
 from coterie.proto.command import CHANNELS
 
 NO_PEERS: Final = "it knows no other node; on a single host, keep its files, and use `coterie restore` with a backup and a new directory"
+REQUESTED: Final = "an operator has asked to replace its files"  # stands for the damage of the buffer
 
 # Takes the voters (None: the log can't tell), and whether the node can't run without a repair. Returns why the others can't give this
 # node a good copy, or "" if they can.
@@ -92,6 +93,8 @@ def _check_and_open(directory: DataDir, buffer_path: Path, damage: dict[str, str
         paths = {BUFFER: buffer_path, LOG: directory.raft_path}
         damage = {where: "an earlier run found that" for where, path in paths.items() if str(path) in noted}
         return Opened(_open(directory, buffer_path), damage, failure=str(error))
+    if REPLACE in noted:
+        damage.setdefault(BUFFER, REQUESTED)
     if not damage:
         stores, damage = _try_open(directory, buffer_path)
         if stores is not None:
@@ -117,7 +120,7 @@ def _find_damage(directory: DataDir, buffer_path: Path) -> dict[str, str]:
 
 
 def describe_damage(damage: dict[str, str]) -> str:
-    return "; ".join(f"the {where} is damaged: {what}" for where, what in damage.items())
+    return "; ".join(what if what == REQUESTED else f"the {where} is damaged: {what}" for where, what in damage.items())
 
 
 def _behind_link(store: Path) -> Path:
@@ -234,6 +237,7 @@ class _Repair:
         self._reserve = reserve
         self._text = describe_damage(damage)
         self._has_backlog = BACKLOG in noted_damage(directory.path)
+        self._is_requested = REPLACE in noted_damage(directory.path)
         self.failure = ""
 
     def run(self, needed: bool) -> str:
@@ -263,8 +267,9 @@ class _Repair:
         path, identity = self._log_path, self._directory.identity
         with contextlib.closing(LmdbLog.open(path, identity)) as log:
             configuration = log.configuration()[1]
-            compacted = log.first_index > 1
-            has_all = not compacted and log.doubt() is None and configuration.get(identity.node_id) is not None
+            # An operator asks for the state of the others, which a replay of this log may not give.
+            drops_log = log.first_index > 1 or self._is_requested
+            has_all = not drops_log and log.doubt() is None and configuration.get(identity.node_id) is not None
         voters = [server.id for server in configuration.voters()]
         if has_all:  # a replay of its own log may use the reserve, if the node can't run otherwise
             obstacle = cannot_replace(self._buffer_path) or lacks_room([self._buffer_path], None if needed else self._reserve)
@@ -273,7 +278,7 @@ class _Repair:
         if not self._may_proceed(obstacle, needed):
             return ""
         lost = self._prepare_buffer()
-        if compacted:  # before the buffer moves, since only its damage makes the next start continue
+        if drops_log:  # before the buffer moves, since only its damage makes the next start continue
             recovery.salvage(path, identity, (0, 0), empty=True)
         return f"it restores its buffer from {'its log' if has_all else 'the leader'}, and the old one is in {self._swap_buffer()}{lost}"
 
@@ -325,6 +330,9 @@ class _Repair:
         with contextlib.closing(LmdbBuffer.open(_new(self._buffer_path), self._directory.identity)) as buffer:
             buffer.write(BufferWrite(cursors=cursors.intact))
             buffer.sync()
+        # Only a cluster whose replicas compare their states is sure to have a stored one.
+        if self._is_requested and any((self._buffer_path / name).exists() for name in (STANDING_FILE, REPLACED_FILE)):
+            write_durably(_new(self._buffer_path) / REPLACED_FILE, b"")
         remark = self._note_unhandled(cursors)
         note_damage(self._directory.path, self._buffer_path, stopped=True)  # from here on, the old files don't fit together
         return remark if cursors.complete else f"{remark}; positions in topics are lost, so its handler may get retained records again"

@@ -24,6 +24,7 @@ from coterie.proto.record_batch import kind_of
 STOPPED: Final = "stopped"  # in the note, beside the paths of stores. Version 0.5.0 ignores it
 CRASHED: Final = "crashed"  # the same: the process has crashed since the damage was noted
 BACKLOG: Final = "backlog"  # the same: handlers need records that the other nodes may have dropped
+REPLACE: Final = "replace"  # the same: an operator has asked for a copy from the other nodes
 _CHUNK: Final = 1 << 20  # bytes of the log that are read at a time
 
 

@@ -46,8 +46,10 @@ PROBLEMS: Final = (
     "repaired",
     "rule_failed",
     "rows_unprotected",
+    "replica_odd",
+    "replicas_differ",
 )  # the kinds of `coterie_problem`
-UNFIT: Final = ("disk_full", "disk_stalled", "damaged", "unreachable", "cut_off")  # the causes of `coterie_unfit`
+UNFIT: Final = ("disk_full", "disk_stalled", "damaged", "unreachable", "cut_off", "odd")  # the causes of `coterie_unfit`
 
 
 class Metrics(ReplicationSeries):

@@ -130,12 +130,12 @@ def draft_row(draft: Sequence[object]) -> Sequence[object]:
 
 _decode: Final = msgspec.msgpack.Decoder(Record).decode
 # The next two tables store each record under its `Record.place`.
-RECORDS: Final = Kind[Record](b"yr", pack, _decode, scope=Scope.ACTOR, salvage=Copied("history"))
-SUSPECTS: Final = Kind[Record](b"ys", pack, _decode, scope=Scope.ACTOR, salvage=Copied("suspect records of the history"))
+RECORDS: Final = Kind[Record](b"yr", pack, _decode, scope=Scope.ACTOR, salvage=Copied("history"), compared=False)
+SUSPECTS: Final = Kind[Record](b"ys", pack, _decode, scope=Scope.ACTOR, salvage=Copied("suspect records of the history"), compared=False)
 # This index finds the records for a digest. A row's key is the digest, the record's place, and 1 for `SUSPECTS` or else 0. Its value is
 # unused. The digest stands for the record's key, for a `Party` that the record names, or for the record's message if that message came from
 # a key and can be requeued.
-INDEX: Final = Kind[int](b"yi", scope=Scope.ACTOR, salvage=REBUILT)
+INDEX: Final = Kind[int](b"yi", scope=Scope.ACTOR, salvage=REBUILT, compared=False)
 # This table holds the draft of each unfinished message under the message's `journal_key`.
 DRAFTS: Final = Kind[Draft](
     b"yd",
@@ -143,6 +143,7 @@ DRAFTS: Final = Kind[Draft](
     msgspec.msgpack.Decoder(Draft).decode,
     scope=Scope.ACTOR,
     salvage=Copied("earlier attempts"),
+    compared=False,
 )
 
 

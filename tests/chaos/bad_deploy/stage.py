@@ -18,6 +18,7 @@ from tests.chaos.ledger.stage import PATIENCE
 from tests.chaos.monitor import PORT, join_network, prometheus_for
 from tests.chaos.network import Network
 from tests.chaos.remote import NODES
+from tests.support.alarms import assert_replicas_agree
 from tests.support.waiting import eventually
 
 
@@ -106,6 +107,7 @@ class Service(Bank):
         return sorted({labels["alertname"] for labels, _ in fired})
 
     def check_logs(self) -> None:
+        assert_replicas_agree(self.directory)
         for path in (*self.directory.glob("*.log"), *self.directory.glob("*/node.log")):
             for _, error in re.findall(r"(?m)^(.*)Traceback .*\n(?:\1 .*\n)*(.*)", path.read_text()):
                 assert DeployedBugError.__name__ in error, f"{path} has a traceback of {error}"

@@ -18,6 +18,7 @@ from tests.chaos.bank.accounts import ACCOUNTS, FIRST, Book
 from tests.chaos.bank.program import ALLOWED
 from tests.chaos.network import Network
 from tests.chaos.remote import NODES, PATIENCE, Stage
+from tests.support.alarms import assert_replicas_agree
 from tests.support.lines import complete_lines
 from tests.support.processes.nodes import node_of
 from tests.support.waiting import eventually
@@ -139,5 +140,6 @@ class Bank(Stage):
         return dict(json.loads(ran.stdout))
 
     def check_logs(self) -> None:
+        assert_replicas_agree(self.directory)
         for path in (*self.directory.glob("*.log"), *self.directory.glob("*/node.log")):
             assert b"Traceback" not in path.read_bytes(), f"{path} has a traceback"

@@ -21,6 +21,7 @@ from benchmarks.hosts import kill_node
 from coterie.transport.secret import new_secret
 from tests.chaos.examples.books import FAILURE
 from tests.chaos.examples.flaky import make_flaky
+from tests.support.alarms import assert_replicas_agree
 from tests.support.ports import free_entry, free_port
 from tests.support.processes.commands import ROOT
 from tests.support.processes.nodes import node_of
@@ -133,6 +134,7 @@ class Hosts:
         return eventually(lambda: _request(self.port_of(program), method, path, body, request_id), f"{method} {path}", PATIENCE)
 
     def check_logs(self) -> None:
+        assert_replicas_agree(self.directory)
         for path in (*self.directory.glob("*.log"), *self.directory.glob("*/node.log")):
             assert "Traceback" not in PLANNED_TRACEBACK.sub("", path.read_text(errors="replace")), f"{path} has a traceback"
 

@@ -131,6 +131,7 @@ GRPC = {
     "coterie.v1.Node/KeepPositions": NODE,
     "coterie.v1.Node/Positions": NODE,
     "coterie.v1.Node/Shortfall": NODE,
+    "coterie.v1.Node/Compare": NODE,
     "coterie.v1.Node/ReportWarnings": NODE,
     "coterie.v1.Node/CallBack": NODE,
     "coterie.v1.Node/Clock": NODE,

@@ -11,6 +11,7 @@ from pathlib import Path
 from types import ModuleType
 
 from coterie.transport.secret import new_secret
+from tests.support.alarms import assert_replicas_agree
 from tests.support.ports import free_entry
 from tests.support.processes.nodes import Node, node_of
 from tests.support.processes.programs import printed_in, running
@@ -49,6 +50,7 @@ class Hosts:
         assert self.processes[host].wait(WAIT) == 0
         eventually(lambda: not node_of(self.home / host / "data"), within=WAIT)
         self.stacks[host].close()
+        assert_replicas_agree(self.home)
 
     def deploy(self, host: str, *arguments: str) -> None:
         """Replace the process and its node by those of this version."""

@@ -81,6 +81,8 @@ class Node:
         if self._kernel.now >= self._stalled_until:
             for entry in self._world.log[self.state.index : index]:
                 entry.apply(self.state)
+                is_same = self.state.take_written() == self._world.written[self.state.index]
+                self._kernel.require(is_same, f"digest: a node wrote other data in the command {self.state.index}")
             self._reads.applied(self.state.changes)
             self.state.changes.clear()
             self._check()

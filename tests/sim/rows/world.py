@@ -45,6 +45,8 @@ class RowWorld:
         self.log = [Entry(self.wall, *encode(command)) for command in setup]
         for entry in self.log:
             entry.apply(self.state)
+        self.state.take_written()
+        self.written: dict[int, int] = {}  # by the index of each later command
         self._rows = self.state.actors.keyed[ACTOR].rows
         self.nodes = [Node(self) for _ in range(nodes)]
         self._workers = [Worker(self), Worker(self)]
@@ -68,6 +70,7 @@ class RowWorld:
         self.log.append(Entry(self.wall, op, data))
         self.kernel.note("log", op, len(self.log))
         result = self.log[-1].apply(self.state)
+        self.written[self.state.index] = self.state.take_written()
         self.state.changes.clear()
         for key in ACCOUNTS:
             self._check_stored(key)

@@ -17,7 +17,6 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from functools import partial
-from itertools import groupby
 from typing import Any
 
 from coterie.actors.messages import Publish
@@ -67,11 +66,6 @@ class ActorRun(NodeRun):
         super().committed(entry, context)
         if self._fetches:
             self.feed()
-
-    def _apply_slice(self, records: list[bytes]) -> None:
-        stamped = zip(self.world.truth.stamps[self.core.progress.applied :], records, strict=False)
-        for stamp, of_entry in groupby(stamped, lambda each: each[0]):
-            self.core.apply([record for _, record in of_entry], *stamp)
 
     def _flush(self) -> float | None:
         self._fetches = [(fetch, reply) for fetch, reply in self._fetches if not reply.done]

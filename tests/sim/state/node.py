@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import lru_cache, partial
+from itertools import groupby
 from typing import Any, NamedTuple
 
 from coterie.actors.buffer.contract import StateHead
@@ -179,7 +180,10 @@ class NodeRun:
             self._later(0.05, lambda: None)
 
     def _apply_slice(self, records: list[bytes]) -> None:
-        self.core.apply(records)
+        stamped = zip(self.world.truth.stamps[self.core.progress.applied :], records, strict=False)
+        for stamp, of_entry in groupby(stamped, lambda each: each[0]):
+            self.core.apply([record for _, record in of_entry], *stamp)
+            self.world.truth.check_digest(self)
 
     def _later(self, longest: float, work: Callable[[], object]) -> None:
         def proceed() -> None:

@@ -59,6 +59,7 @@ class Truth:
         self.tasks.begin_epoch()
         self.state, self._sessions = SharedState(), StateSessions()
         self._inherited, self._entries, self.commands = inherited, 0, 0
+        self._written_sums = [0]  # of `take_written`, up to each command
         self.stamps: list[tuple[int, float]] = []
         self._protected: set[tuple[str, int]] = set()  # the grants of this cluster that no operator has broken
         self._stored_until: dict[tuple[str, str], float] = {}  # the earliest expiry of each entry of a store
@@ -85,6 +86,7 @@ class Truth:
     def _apply(self, record: bytes, new: bool) -> None:
         kernel, state, command = self._kernel, self.state, decode_command(record)
         self.commands += 1
+        self._written_sums.append(self._written_sums[-1])
         if command.session is not None and self._sessions.decide(self.commands, command.session, command.number).again:
             kernel.seen["commands repeated"] += 1
             return
@@ -92,6 +94,7 @@ class Truth:
         decoded = decode(command.op, command.data, state.format)
         state.actors.clock.entry, state.actors.clock.time = self.stamps[-1]
         result = decode_result(state.apply(self.commands, command.op, command.data))
+        self._written_sums[-1] += state.take_written()
         kernel.note("log", command.op, (state.revision, decoded, tuple(state.changes)))
         self._applied(decoded, result)
         for change in state.changes:
@@ -144,6 +147,15 @@ class Truth:
         elif expired:
             self._kernel.seen["entries of stores expired"] += 1
             self._kernel.require(now >= self._stored_until[change.map, change.key], f"expiry: {change} is early")
+
+    def check_digest(self, run: Any) -> None:
+        """Check that a node has written the same as this state, which never commits."""
+        if run.epoch != self.epoch or (latest := run.core.digests.latest) is None:
+            return
+        span, digest = latest
+        self._kernel.seen["digests compared"] += 1
+        expected = (self._written_sums[span.last] - self._written_sums[span.first - 1]) % (1 << 64)
+        self._kernel.require(digest == expected, f"digest: {run.node.id} wrote other data in the commands {span.first} to {span.last}")
 
     def check_stored(self, node: Any, stored: SharedState, records: Sequence[bytes]) -> None:
         """Check that a loaded state is that of the commands up to its index."""

@@ -58,7 +58,7 @@ def test_service_and_method_names_are_stable() -> None:
         "cluster.v1.Management": ["GetStatus", "Join", "Leave", "AppWrite", "AppSync"],
         "cluster.v1.Replication": ["Subscribe", "Ack"],
         "coterie.v1.Node": [
-            *("Read", "ReadIndex", "Outcomes", "Transfer", "ChangeTopics", "Forward", "Acks", "HandlerState", "State", "Follow"),
+            *("Read", "ReadIndex", "Outcomes", "Compare", "Transfer", "ChangeTopics", "Forward", "Acks", "HandlerState", "State", "Follow"),
             *("KeepPositions", "Positions", "Shortfall", "ReportWarnings", "Clock", "CallBack"),
         ],
     }
