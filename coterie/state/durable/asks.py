@@ -12,7 +12,7 @@ from typing import Final, NamedTuple, Protocol
 
 import msgspec
 
-from coterie.proto.formats import FORMAT_11
+from coterie.proto.formats import FORMAT_11, FORMAT_14
 from coterie.state.durable.commands import (
     CHANGED,
     DEADLOCK,
@@ -178,7 +178,12 @@ class Asks:
         return None
 
     def waiting_for(self, ticket: bytes) -> list[OpenAsk]:
-        return self._by_ticket.get(ticket, [])
+        """Return the asks for one message, in a list that later changes leave alone."""
+        asks = list(self._by_ticket.get(ticket, ()))
+        # Their order decides which call wakes first. A restart loads them by caller, so it forgets the order in which they began.
+        if len(asks) > 1 and self._directory.clock.format >= FORMAT_14:
+            asks.sort(key=lambda ask: (ask.since, ask.caller, ask.id))
+        return asks
 
     def _path(self, start: Party, goal: Party) -> list[Party]:
         """Return a shortest chain of waiting actors from one to the other, or []."""
@@ -288,7 +293,7 @@ class Asks:
 
     def arrived(self, ticket: bytes, label: str) -> None:
         """Refuse other methods with this ticket, whose messages still wait in the outbox."""
-        for ask in tuple(self._by_ticket.get(ticket, ())):
+        for ask in self.waiting_for(ticket):
             if ask.label is not None and ask.label != label:
                 self._answer(ask, Output("error", REFUSED, id_is_used(ask.callee.actor, label, ask.label).encode()))
 
@@ -299,7 +304,7 @@ class Asks:
             self._stop_waiting(ask)
 
     def settle(self, ticket: bytes, reply: Output | None) -> None:
-        for ask in tuple(self._by_ticket.get(ticket, ())):
+        for ask in self.waiting_for(ticket):
             self._answer(ask, reply)
 
     def _answer(self, ask: OpenAsk, reply: Output | None) -> None:

@@ -4,7 +4,20 @@ import pytest
 
 from coterie.state.commands import BreakLock, Counted, Done, Progress
 from coterie.state.durable import signals
-from coterie.state.durable.commands import DROPPED, MAX_SIGNAL, REFUSED, SIGNALLED, ChangeKey, DeleteActor, EventKind, SendMail, Target
+from coterie.state.durable.asks import Party
+from coterie.state.durable.commands import (
+    DROPPED,
+    MAX_SIGNAL,
+    REFUSED,
+    SIGNALLED,
+    Ask,
+    ChangeKey,
+    DeleteActor,
+    EventKind,
+    Notes,
+    SendMail,
+    Target,
+)
 from coterie.state.durable.node_waits import SEARCH_STEP
 from coterie.state.durable.repairs import CancelMessage, ChangeLetters, ImportedKey, ImportKeys, SkipMessage
 from coterie.state.table_kinds import Scope
@@ -63,6 +76,25 @@ def test_only_an_outcome_wakes_a_call_that_has_left(away):
     away.finish(ADA)
     away.finish(ADA)
     assert away.left_over() == []
+
+
+def test_calls_that_wait_for_one_message_wake_in_the_same_order_after_a_restart():
+    def woken(rows):
+        calls = WaitingCalls(Replica(rows))
+        calls.send(ADA)
+        calls.send(BOB)
+        calls.ask(ADA, Party("cart", "eve"))
+        for caller in (BOB, ADA):
+            ask = Ask(
+                text_key(*caller, "shared"), *calls.place(caller), b"", TILL.actor, mail_for(TILL)._replace(ticket=b"t" * 16, keep=600)
+            )
+            calls.commit(caller, asks=(ask,), notes=Notes(meanings={ask.id: b"meaning"}))
+        for caller in (BOB, ADA):
+            calls.leave(caller, (*caller, "shared"))
+        calls.reply(TILL)
+        return list(calls.carts.held("w"))
+
+    assert woken("overlay") == woken("snapshot") == ["eve", "ada", "bob"]
 
 
 def test_a_signal_that_arrives_while_the_call_leaves_wakes_it(calls):
