@@ -1,4 +1,4 @@
-"""Reads a table of rows, and compares it with a second tree that has a copy of each key.
+"""Reads a table of rows, and compares it with a second tree of copied keys.
 
 LMDB's pages have no checksums, so a damaged header can hide rows whose neighbours are intact. A copy without its row shows that.
 A damaged pointer can also lead to an outdated page, whose rows are intact. So each copy has the checksum of its row's latest value.
