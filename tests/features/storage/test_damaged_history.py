@@ -39,7 +39,9 @@ def test_the_only_node_outlives_a_damaged_record(tmp_path: Path) -> None:
         back_up(node, tmp_path / "intact")  # A backup makes the node store its tables.
         flip_stored(tmp_path / "n1", b"\xa3ada\xa3ask\xa9succeeded")  # Only records have these bytes.
 
-        assert operator.history()["records"] == operator.history(key="ada")["records"] == []
+        for page in (operator.history(), operator.history(key="ada")):
+            # The node may have the oldest record in memory, since it watches that one's age.
+            assert [record for record in page["records"] if not record["id"].endswith("-1")] == []
         eventually(lambda: any("is damaged" in text for text in node.status().warnings))
         assert book(node, *["x" * 1000] * 100) == 103
         assert 10 < len(operator.history()["records"]) < 60
