@@ -254,7 +254,7 @@ def test_values_with_any_times_to_live_expire_soon_and_never_early(seed, electio
                 assert node.time >= ends.pop(key)
             else:  # each new leader loses the time since the last record, which is at most two seconds
                 assert node.time < end + (10 if elections else 1)
-    assert not ends and restart(node).copy() == []
+    assert not ends and {key[:1] for key, _ in restart(node).copy()} == {b"A"}  # Only the marks of the formats remain.
 
 
 # -- reads of the storage -----------------------------------------------------------------------------------------------------------
