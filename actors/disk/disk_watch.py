@@ -47,12 +47,14 @@ class Room(NamedTuple):
         reserve: How much space must stay free.
         level: 0 if there is enough space, LOW if less than the reserve is free, or FULL.
         spare: How much a follower can still store before the level is FULL.
+        credit: See `Reserve._credit`.
     """
 
     free: int
     reserve: int
     level: int
     spare: int
+    credit: int = 0
 
 
 class Reserve:
@@ -91,7 +93,9 @@ class Reserve:
 
     def is_spent(self) -> bool:
         """Return whether a store had less than half of its reserve at the last `look`."""
-        return any(room.free < room.reserve // 2 for room in tuple(self.rooms.values()))
+        # Deleted rows free only pages of the buffer, so those must count for the log too.
+        rooms = tuple(self.rooms.values())
+        return any(room.level and room.free + min(room.credit, room.reserve // 4) < room.reserve // 2 for room in rooms)
 
     def _measure(self, store: LmdbStore, before: Room | None) -> Room:
         system = os.statvfs(store.path)
@@ -111,7 +115,7 @@ class Reserve:
             return Room(free, reserve, FULL, 0)
         spare = (free - least) // 2  # each record is stored twice: in the log and in the buffer
         low = free < enough and free + min(credit, enough // 2) < enough
-        return Room(free, reserve, LOW if low else 0, spare)
+        return Room(free, reserve, LOW if low else 0, spare, credit)
 
     def _credit(self, store: LmdbStore) -> int:
         """Return the free bytes in another file that count towards a store's reserve.

@@ -35,7 +35,7 @@ from coterie.actors.disk.pace import Commit
 from coterie.actors.disk.platform_files import names_in
 from coterie.actors.disk.rewriting import refuse_unfinished
 from coterie.actors.errors import DiskFull, Overloaded, StorageError
-from coterie.actors.reserve import is_small, spare
+from coterie.actors.reserve import SHARE, is_small, spare
 from coterie.proto.errors import WireError
 
 if TYPE_CHECKING:
@@ -549,7 +549,8 @@ class LmdbEnvironment:
             system = os.statvfs(self.path)
         except OSError:
             return False
-        return system.f_bavail * system.f_frsize < least
+        has_reserve = least > FULL_BYTES and system.f_bavail >= system.f_blocks // SHARE  # No reserve is larger than this share.
+        return system.f_bavail * system.f_frsize < least and not has_reserve
 
     # -- closing ----------------------------------------------------------------------------------------------------------------------
 

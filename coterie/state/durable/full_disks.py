@@ -34,7 +34,7 @@ class WaitSearch:
     """Finds the due retries and waits among the timers that are late."""
 
     def __init__(self) -> None:
-        # This maps each actor that the current round hasn't finished to the row of `Timers.due` at which its search continues.
+        # This maps each actor whose search is under way to the row of `Timers.due` at which it continues.
         self._starts: dict[str, bytes] = {}
 
     @property
@@ -43,12 +43,12 @@ class WaitSearch:
 
     def step(self, table: ActorTable, now: int) -> FireWaits:
         """Return the command for the next rows that are due at these Unix milliseconds."""
-        starts = self._starts or {name: b"" for name, timers in table.timers.items() if timers.next_due <= now}
+        starts = {name: self._starts.get(name, b"") for name, timers in table.timers.items() if timers.next_due <= now}
         self._starts = {}
         found = []
         for name, start in starts.items():
             work = max(1, SEARCH_STEP // len(starts))
-            for row, due in table.timers[name].due.items(start, time_key(now + 1)) if name in table.timers else ():
+            for row, due in table.timers[name].due.items(start, time_key(now + 1)):
                 if work <= 0:
                     self._starts[name] = row
                     break

@@ -246,3 +246,15 @@ def test_free_pages_of_the_buffer_count_for_the_logs_reserve(tmp_path, monkeypat
     buffer.free = in_buffer << 20
     monkeypatch.setattr(disk_watch.os, "statvfs", lambda path: SimpleNamespace(f_frsize=1 << 20, f_blocks=800, f_bavail=free))
     assert Reserve({"raft": log, "buffer": buffer}, 100 << 20).look()[0] == level
+
+
+@pytest.mark.parametrize(("free", "trimmed", "is_spent"), [(49, 0, True), (49, 40, False), (24, 40, True), (24, 200, False)])
+def test_pages_that_a_trim_has_freed_let_timers_fire_again(tmp_path, monkeypatch, free, trimmed, is_spent):
+    """The reserve has 100 MiB."""
+    log, buffer = Store(), Store()
+    log.path = buffer.path = tmp_path
+    buffer.free = trimmed << 20
+    monkeypatch.setattr(disk_watch.os, "statvfs", lambda path: SimpleNamespace(f_frsize=1 << 20, f_blocks=800, f_bavail=free))
+    reserve = Reserve({"raft": log, "buffer": buffer}, 1 << 40)
+    reserve.look()
+    assert reserve.is_spent() == is_spent

@@ -71,7 +71,7 @@ def test_a_short_write_is_no_failure_if_a_full_disk_is_freed_just_after_it(tmp_p
     with closing(LmdbEnvironment.open(tmp_path / "raft", LmdbLog.layout, ME)) as environment:
         environment.survive_full_disk()
         with monkeypatch.context() as full, pytest.raises(DiskFull):
-            full.setattr(os, "statvfs", lambda path: SimpleNamespace(f_bavail=0, f_frsize=4096))
+            full.setattr(os, "statvfs", lambda path: SimpleNamespace(f_bavail=0, f_frsize=4096, f_blocks=1 << 30))
             environment.write(short_write)
         environment.write(lambda transaction: None)  # a small write may still fit
         with pytest.raises(DiskFull):
@@ -88,7 +88,7 @@ def test_a_short_write_is_no_failure_if_the_other_store_has_just_released_its_sp
 
     with closing(LmdbEnvironment.open(tmp_path / "raft", LmdbLog.layout, ME)) as environment:
         environment.survive_full_disk()
-        monkeypatch.setattr(os, "statvfs", lambda path: SimpleNamespace(f_bavail=1000, f_frsize=4096))
+        monkeypatch.setattr(os, "statvfs", lambda path: SimpleNamespace(f_bavail=1000, f_blocks=100_000, f_frsize=4096))
         for _ in range(2):
             assert environment.write(lambda transaction: "written") == "written"
             for _ in range(3):
