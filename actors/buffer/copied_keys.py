@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from itertools import zip_longest
 from typing import TYPE_CHECKING, Final
 
-from coterie.actors.buffer.dispensable import AFTER_DISPENSABLE, DISPENSABLE, stand_in
+from coterie.actors.buffer.dispensable import AFTER_DISPENSABLE, DISPENSABLE, REWRITTEN, stand_in
 from coterie.actors.buffer.format import KEY_TABLES
 from coterie.actors.buffer.storage import AFTER_ALL, Row, first_rows
 from coterie.actors.disk import lmdb_search
@@ -62,12 +62,13 @@ class CopiedRows:
             sealed = lmdb_search.find(self._environment, self._transaction, self._rows, key)
         if sealed is None and self._copy_of(key) is None:
             return None
+        copy = self._copy_of(key)
         try:
-            return self._body(key, sealed, self._copy_of(key))
+            return self._body(key, sealed, copy)
         except Damaged:
-            if self._may_lose(key):
-                return None
-            raise
+            if not self._may_lose(key):
+                raise
+        return stand_in(key) if key.startswith(REWRITTEN) and unseal(key, copy or b"") is not None else None
 
     def range(self, low: bytes, high: bytes, most: int, reverse: bool) -> list[Row]:
         """See `Storage.range`."""
@@ -92,6 +93,10 @@ class CopiedRows:
             self._environment.unpack("a copied key of the shared state", key, copy, len)
             yield key, stand_in(key) if (body := self.get(key)) is None else body
         yield from self._compared(AFTER_DISPENSABLE, AFTER_ALL, False)
+
+    def count(self) -> int:
+        """Return the number of copies. A damaged row of a history can outlast its own."""
+        return self._count(self._copies) - 1
 
     def _may_lose(self, key: bytes) -> bool:
         return self.is_complete and key.startswith(DISPENSABLE)
@@ -192,7 +197,7 @@ class CopiedRows:
         start = self._environment.unpack("the progress of the copied keys", KEY_PROGRESS, self._copy_of(KEY_PROGRESS), bytes)
         keys = [key for key, _ in first_rows(self._searched(start, AFTER_ALL, False), most)]
         self._put([(key, self._transaction.get(key, b"", self._rows)) for key in keys if self._copy_of(key) is None], append=False)
-        if not keys and self._count(self._copies) - 1 != self._count(self._rows):
+        if not keys and self.count() != self._count(self._rows):
             raise self._hidden()
         self._note_progress(keys[-1] + b"\0" if keys else AFTER_ALL)
 
@@ -201,7 +206,7 @@ class CopiedRows:
         if self._copy_of(KEY_PROGRESS) in (None, COMPLETE):
             return None
         rows = self._count(self._rows)
-        return rows - (self._count(self._copies) - 1), rows
+        return rows - self.count(), rows
 
     def _note_progress(self, start: bytes) -> None:
         self._transaction.put(KEY_PROGRESS, seal(KEY_PROGRESS, start), db=self._copies)

@@ -12,6 +12,8 @@ from coterie.proto.packing import pack
 
 DISPENSABLE: Final = b"y"  # The keys of those rows begin with this letter.
 AFTER_DISPENSABLE: Final = b"z"
+# A rule adds a draft again if it finds none, and would then count it twice. So a damaged one reads as empty.
+REWRITTEN: Final = b"yd"
 _PLACE: Final = struct.Struct(">QQ")
 
 

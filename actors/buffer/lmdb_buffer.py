@@ -258,7 +258,7 @@ class LmdbBuffer(LmdbStore):
             return None
         rows = Anew(lambda: self._unhurried(self._rows.rows(transaction, head)))
         copied_bytes = self._environment.size_of(transaction, KEY_TABLES[head.table])
-        return FrozenRows(head.rows, self._environment.size_of(transaction, head.table), rows, copied_bytes)
+        return FrozenRows(self._rows.number(transaction, head), self._environment.size_of(transaction, head.table), rows, copied_bytes)
 
     def _unhurried(self, items: Iterator[T]) -> Iterator[T]:
         give_way = self._environment.give_way

@@ -72,14 +72,19 @@ class RowTables:
         value = lmdb_search.find(self._environment, transaction, self._environment.database(META), KEY_SHARED)
         return None if value is None else self._environment.unpack("the head of the shared state", KEY_SHARED, value, unpack_rows_head)
 
+    def number(self, transaction: Transaction, head: RowsHead) -> int:
+        """Return how many rows a snapshot of a state has."""
+        rows = CopiedRows(self._environment, head.table, transaction)
+        return rows.count() if rows.is_complete else head.rows
+
     def rows(self, transaction: Transaction, head: RowsHead) -> Iterator[Row]:
         """Yield all rows of a state."""
         count = 0
         for row in CopiedRows(self._environment, head.table, transaction).all():
             count += 1
             yield row
-        if count != head.rows:
-            raise self._environment.damaged(f"the shared state has {count} of {head.rows} rows, so it")
+        if count != (number := self.number(transaction, head)):
+            raise self._environment.damaged(f"the shared state has {count} of {number} rows, so it")
 
     def open(self, index: int) -> LmdbStorage | None:
         with self._lock:

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from coterie.actors.buffer.contract import BufferState
-from coterie.actors.buffer.dispensable import stand_in
+from coterie.actors.buffer.dispensable import REWRITTEN, stand_in
 from coterie.actors.buffer.format import KEY_TABLES, ROW_TABLES
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.buffer.storage import AFTER_ALL, Row, Storage, rows_between
@@ -123,8 +123,9 @@ class Intact:
             raise Wrong(f"{read[0].__name__}{read[1:]} raised {error!r}") from error
         expected = self._answers[read]
         if reader.reported and read[0] in (Reader.get, Reader.between, Reader.snapshot_rows):
-            if read[0] is Reader.snapshot_rows:  # A snapshot has an empty record in the place of a lost one.
-                found = [(key, value) for key, value in found if not key.startswith(HISTORY) or value != stand_in(key)]
+            # A snapshot has an empty row in the place of a lost one, and a lost draft always reads as empty.
+            emptied = HISTORY if read[0] is Reader.snapshot_rows else REWRITTEN
+            found = [(key, value) for key, value in found if not key.startswith(emptied) or value != stand_in(key)]
             present = {key for key, _ in found}
             expected = [row for row in expected if row[0] in present or not row[0].startswith(HISTORY)]
         if found != (expected if is_whole else expected[: len(found)]):

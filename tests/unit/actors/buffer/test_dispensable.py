@@ -6,7 +6,7 @@ from contextlib import closing
 import pytest
 
 from coterie.actors.buffer.contract import BufferWrite, NewState, StateHead
-from coterie.actors.buffer.dispensable import DISPENSABLE
+from coterie.actors.buffer.dispensable import DISPENSABLE, stand_in
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.buffer.storage import rows_between
 from coterie.actors.disk.lmdb_env import DATA_FILE, Damaged, Identity, seal
@@ -57,10 +57,11 @@ def test_reads_writes_and_snapshots_pass_a_damaged_row(tmp_path, letters, place,
         reports = []
         buffer.report_damage(reports.append)
         storage = buffer.open_storage(1)
-        assert (storage.get(b"xs"), storage.get(b"z"), storage.get(rows[place][0])) == (None, None, None)
+        empty = stand_in(rows[place][0]) if letters == DRAFTS.letter and not in_copy else None
+        assert (storage.get(b"xs"), storage.get(b"z"), storage.get(rows[place][0])) == (None, None, empty)
         for reverse in (False, True):
             assert [*rows_between(storage, b"x", b"xz", reverse), *rows_between(storage, b"z", b"zzz", reverse)] == VITAL
-            found = list(rows_between(storage, letters, letters + b"\xff", reverse))
+            found = [row for row in rows_between(storage, letters, letters + b"\xff", reverse) if row[1] != empty]
             assert found == sorted(set(found) & set(intact), reverse=reverse)
             assert len(found) == len(intact) or not is_in_value, "only a damaged key hides its neighbours"
         assert reports
@@ -72,7 +73,10 @@ def test_reads_writes_and_snapshots_pass_a_damaged_row(tmp_path, letters, place,
                 copied = dict(frozen.rows.rows)
                 assert list(copied) == sorted(dict(MARKS + VITAL + rows))
                 kind_at(letters).decode(copied[rows[place][0]])
-        keep(buffer, 2, storage, [(key, None) for key, _ in [(b"xs", None), *intact]])
+        keep(buffer, 2, storage, [(key, None) for key, _ in [(b"xs", None), *rows]])
+        if not in_copy:
+            with buffer.frozen() as frozen:
+                assert (frozen.rows.number, list(frozen.rows.rows)) == (len(MARKS + VITAL), MARKS + VITAL)
         assert storage.range(letters, letters + b"\xff", 10) == []
         assert [storage.get(key) for key, _ in VITAL] == [b"vital", b"vital"]
 
