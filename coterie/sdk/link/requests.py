@@ -24,6 +24,7 @@ from coterie.actors.errors import (
     NotLeader,
     Overloaded,
     PayloadTooLarge,
+    StorageError,
     VersionMismatch,
     describe,
 )
@@ -71,8 +72,18 @@ class _Waiting(NamedTuple):
     size: int
 
 
-# Errors which say that a request had no effect.
-_REFUSALS: Final = (NotLeader, NoQuorum, Overloaded, DiskFull, PayloadTooLarge, InvalidRequest, VersionMismatch)
+# Errors which say that a request had no effect. The last two come from a node that has failed.
+_REFUSALS: Final = (
+    NotLeader,
+    NoQuorum,
+    Overloaded,
+    DiskFull,
+    PayloadTooLarge,
+    InvalidRequest,
+    VersionMismatch,
+    StorageError,
+    pykka.ActorDeadError,
+)
 
 
 class Wording(Protocol):

@@ -1,15 +1,19 @@
 """An address raises only the errors that it documents."""
 
+from types import SimpleNamespace
+
 import pykka
 import pytest
 
 from coterie import DeadlineExceeded, NoQuorum, NotLeader, StorageError
+from coterie.actors.errors import DeadlineExceeded, Indeterminate
 from coterie.actors.messages import Applied
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.futures import succeeded
 from coterie.durable.caller.mailer import Call, Mailer
 from coterie.durable.encoding.outputs import mail_of
 from coterie.sdk.holder import HolderPorts
+from coterie.sdk.link.requests import Requests
 from coterie.state.commands import Done, encode_result
 from coterie.state.durable.commands import MAX_MAIL
 from coterie.state.durable.key_queries import KeyReport
@@ -94,3 +98,30 @@ def test_each_short_timeout_has_the_latest_error_of_its_key():
             error = cause if now >= fails_at else ""
         with pytest.raises(DeadlineExceeded, match=f"this key is stuck: {cause}.*`coterie actors retry`"):
             call.reply.get(timeout=0)
+
+
+@pytest.mark.parametrize("failure", [pykka.ActorDeadError("stopped"), StorageError("damaged")])
+def test_a_failed_node_says_nothing_about_what_its_predecessor_has_stored(failure):
+    owner = SimpleNamespace(node="n1", actor_stopped=SimpleNamespace(happened=False))
+    requests = Requests(owner, SimpleNamespace(ended="the node ended", absent="no node"), 10.0, False)
+    requests.traces = lambda: False
+    unanswered = []
+    killed = SimpleNamespace(unsent=0, ask=lambda message, answer, *_: unanswered.append((message, answer)))
+    failed = SimpleNamespace(unsent=0, ask=lambda message, answer, *_: answer.fail(failure))
+
+    def ask(message):
+        requests.request(message, answer := LightFuture())
+        return answer
+
+    clock = SimpleNamespace(now=0.0)
+    mailer = Mailer(HolderPorts(lambda: clock.now, ask, lambda future, then: future.on_done(lambda: then(future))))
+    requests.connected(killed)
+    requests.send_waiting(killed)
+    mailer.add(call := Call("billing", mail_of("billing", 1, "id"), 10.0, LightFuture()))
+    mailer.flush()
+    requests.lost(killed, unanswered)
+    requests.connected(failed)
+    requests.send_waiting(failed)
+    for clock.now in (1.0, 5.0, 9.9, 10.1):
+        mailer.flush()
+    assert isinstance(call.reply.error, (DeadlineExceeded, Indeterminate))
