@@ -264,6 +264,8 @@ class BufferCheck:
                 report.damage("state", f"a block of {the_state} has the key {key.hex()}, which does not consist of a command and a number")
                 continue
             index, number = unpack_block_key(key)
+            if index > head.index and count == head.blocks:
+                break  # A large commit was cut off, and the next one removes its blocks.
             if (index, number) != (head.index, count):
                 report.damage(
                     "state",

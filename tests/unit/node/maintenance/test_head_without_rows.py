@@ -6,13 +6,14 @@ from contextlib import closing
 
 import pytest
 
-from coterie.actors.buffer.contract import BufferWrite
+from coterie.actors.buffer.contract import BufferWrite, NewState
 from coterie.actors.buffer.format import KEY_SHARED, pack_state, unpack_state
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.disk.data_dir import read_node
 from coterie.actors.disk.lmdb_env import META, seal, unseal
 from coterie.node.maintenance.check import inspect
 from coterie.node.maintenance.salvage.losses import Unsalvageable
+from coterie.proto.command import STATE_TOPIC
 from tests.support.cores.salvaging import History, contents, salvaged, state_in
 from tests.support.cores.stored import change, rows
 
@@ -36,6 +37,20 @@ def test_the_rows_stay_until_a_new_state_needs_their_place(tmp_path):
     with closing(LmdbBuffer.open(path / "buffer", read_node(path)[0])) as buffer:
         buffer.new_storage()
     assert rows(path, "buffer", "rows 0") == []
+
+
+def test_the_blocks_of_a_commit_that_was_cut_off_are_no_damage(tmp_path):
+    def blocks():
+        yield from [b"block"] * 9
+        raise KeyboardInterrupt
+
+    path = History().store(tmp_path / "n1")
+    with closing(LmdbBuffer.open(path / "buffer", read_node(path)[0])) as buffer, pytest.raises(KeyboardInterrupt):
+        head = buffer.state_head(STATE_TOPIC)
+        new = NewState(head._replace(index=head.index + 1, blocks=12), blocks(), buffer.open_storage(head.index))
+        buffer.write(BufferWrite(states={STATE_TOPIC: new}))
+    assert len(rows(path, "buffer", "shared")) > head.blocks
+    assert [finding for finding in inspect(path).findings if finding.damage] == []
 
 
 def test_a_check_reports_it(tmp_path):
