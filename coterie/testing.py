@@ -679,7 +679,7 @@ _IN_MEMORY: Final[dict[str, Any]] = {
     **dict.fromkeys(("raft_addr", "mem_bind", "mgmt_addr"), FREE_PORT),
     **dict.fromkeys(("mem_adv", "http_addr", "grpc_addr", "seeds_csv", "data_dir", "repl_buffer_dir", "auth_file"), ""),
     **dict.fromkeys(("hosts", "secret", "secret_file", "client_addr", "probe_addr", "dns_names_csv", "file_path", "file_env"), ""),
-    **dict.fromkeys(("tls_ca", "tls_cert", "tls_key", "tls_server_name", "gossip_key"), ""),
+    **dict.fromkeys(("tls_ca", "tls_cert", "tls_key", "tls_server_name", "gossip_key", "archive"), ""),
     **dict.fromkeys(("tls_enable", "tls_skip_verify", "auto_join", "leave_on_stop", "development"), False),
     "bootstrap": True,
     "bootstrap_expect": 0,

@@ -159,8 +159,14 @@ class Config:
             this much free space, the cluster refuses publishes. Elections, changes of the quorum and deletions still work.
         check_interval: Time between two checks of the node's files for damage, which use under 3 % of a core. Below a minute, they run at
             full speed. 0: no regular checks.
+        archive: Where the leader keeps a copy of the cluster's history: `s3://bucket/path`, or `file:///path` of an existing directory.
+            Give all replicas the same one. Empty: no archive.
+        archive_key: Text of at least 32 characters that encrypts and authenticates the archive. `coterie secret` makes one. Without it,
+            nobody can restore. Empty: no encryption.
+        archive_interval: Time between two uploads of new entries, and so about what a lost disk can take.
+        archive_keep: How far back a restore from the archive can go.
         trailing_entries: Number of applied entries that the Raft log keeps. With these, a server that was briefly unavailable catches up
-            without a snapshot.
+            without a snapshot. With an `archive`, the default is 16 times as large.
         trailing_bytes: Bytes of applied entries that the Raft log keeps. The log drops entries when any of the limits is exceeded.
         trailing_age: Age above which the Raft log drops applied entries, counted from when this process received them. 0: no limit.
         cache_size: Bytes that all caches together may use in the leader's memory. Above that, the least recently used keys go.
@@ -263,6 +269,10 @@ class Config:
     max_payload: int = attrs.field(default=1 << 20, validator=fields.size(1, 16 << 20), converter=fields.to_size)
     disk_reserve: int = attrs.field(default=256 << 20, validator=fields.size(0, 1 << 50), converter=fields.to_size)
     check_interval: float = attrs.field(default=86400.0, converter=fields.duration, metadata={"may_be_zero": True})
+    archive: str = attrs.field(default="", validator=fields.archive, converter=fields.to_text)
+    archive_key: str = attrs.field(default="", validator=fields.archive_key, repr=False, converter=fields.to_text)
+    archive_interval: float = attrs.field(default=1.0, converter=fields.duration)
+    archive_keep: float = attrs.field(default=604800.0, converter=fields.duration)
     trailing_entries: int = attrs.field(default=10_240, validator=fields.integer(1, 1 << 30), converter=fields.to_integer)
     trailing_bytes: int = attrs.field(default=64 << 20, validator=fields.size(1, 1 << 40), converter=fields.to_size)
     trailing_age: float = attrs.field(default=0.0, converter=fields.duration)
@@ -312,6 +322,8 @@ class Config:
             raise self._refused("dead_letter_topic", "is reserved for replicated commands; choose another name")
         if self.isolation == "process" and not self.data_dir:
             raise self._refused("isolation", "needs data_dir, where the processes find the node")
+        if self.archive and not self.data_dir and not self.is_client:
+            raise self._refused("archive", "needs data_dir, because a node in memory would find its own archive at each start")
         if self.repl_buffer_dir and not self.data_dir:
             raise self._refused("repl_buffer_dir", "needs data_dir, because a buffer on disk is valid only with its Raft log on disk")
 

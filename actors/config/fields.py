@@ -16,6 +16,7 @@ from typing import Any, Final
 
 import attrs
 
+from coterie.actors.config.archive import KEY_LENGTH, parse_archive
 from coterie.actors.config.hosts import parse_hosts
 from coterie.actors.errors import ConfigError
 from coterie.actors.host_process.imports import IMPORTING
@@ -470,6 +471,19 @@ def secret(_: object, field: attrs.Attribute[Any], value: object) -> None:
             parse_secrets(value)
     except SecretError as error:
         raise ConfigError(field.name, HIDDEN, str(error)) from None
+
+
+def archive(_: object, field: attrs.Attribute[Any], value: object) -> None:
+    try:
+        if value != "":
+            parse_archive(value if isinstance(value, str) else "")
+    except ValueError as error:
+        raise ConfigError(field.name, HIDDEN, str(error)) from None
+
+
+def archive_key(_: object, field: attrs.Attribute[Any], value: object) -> None:
+    if not isinstance(value, str) or 0 < len(value) < KEY_LENGTH:
+        raise ConfigError(field.name, HIDDEN, f"must have at least {KEY_LENGTH} characters; `coterie secret` makes one")
 
 
 def secret_path(_: object, field: attrs.Attribute[Any], value: object) -> None:

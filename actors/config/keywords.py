@@ -86,6 +86,10 @@ class ConfigKeywords(TypedDict, total=False):
     max_payload: object
     disk_reserve: object
     check_interval: object
+    archive: object
+    archive_key: object
+    archive_interval: object
+    archive_keep: object
     trailing_entries: object
     trailing_bytes: object
     trailing_age: object

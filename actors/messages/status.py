@@ -404,6 +404,27 @@ class WarningRecord:
 
 
 @attrs.define(frozen=True)
+class ArchiveStatus:
+    """The archive, as the leader sees it.
+
+    Attributes:
+        url: The setting `archive`.
+        lineage: The lineage that this cluster writes. "" until the leader has read the archive.
+        behind: A restore has all that was acknowledged this many seconds ago. A new leader counts from its election.
+        why: What keeps the archive from catching up, or "".
+        base_at: When the latest base was taken, in seconds since 1970. None if no base is known.
+        other_lineages: Those from before a restore, and those of other clusters. Only a command deletes them.
+    """
+
+    url: str
+    lineage: str = ""
+    behind: float = 0.0
+    why: str = ""
+    base_at: float | None = None
+    other_lineages: tuple[str, ...] = ()
+
+
+@attrs.define(frozen=True)
 class ClusterStatus:
     """The state of the cluster as the node `answered_by` sees it.
 

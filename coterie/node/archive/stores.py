@@ -1,0 +1,134 @@
+"""Stores the archive's objects. This module has the interface, and `file://`.
+
+A name is relative to the archive's root, and has slashes. An object appears whole or not at all. Any thread may use a store.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import secrets
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Protocol
+
+from coterie.actors.config.archive import parse_archive
+from coterie.actors.disk.flush import flush
+from coterie.actors.disk.lmdb_env import sync_directory
+from coterie.actors.errors import StorageError
+
+
+class ArchiveError(StorageError):
+    """The archive doesn't answer, or refuses. The text has no credentials."""
+
+
+class Unreadable(ArchiveError):
+    """The archive answers, but an object is missing, damaged, or has another key."""
+
+
+class Store(Protocol):
+    """All methods raise ArchiveError. A missing root or bucket never looks empty."""
+
+    url: str
+
+    def put(self, name: str, data: bytes) -> None:
+        """Store an object durably."""
+
+    def get(self, name: str) -> bytes:
+        """Return an object. Raises Unreadable if it is missing."""
+
+    def names(self, folder: str) -> list[str]:
+        """Return the whole names of all objects in a folder and below it, sorted."""
+
+    def folders(self, folder: str) -> list[str]:
+        """Return the last parts of the names of the folders in a folder, sorted. The root is ""."""
+
+    def delete(self, names: Sequence[str]) -> None:
+        """Delete objects. A missing one is no error."""
+
+
+def open_store(url: str) -> Store:
+    """Return the store of a URL, without a request. Raises ArchiveError."""
+    try:
+        bucket, path = parse_archive(url)
+    except ValueError as error:
+        raise ArchiveError(f"the archive's URL {error}") from None
+    if not bucket:
+        return Directory(url, Path(path))
+    from coterie.node.archive.bucket import Bucket
+
+    return Bucket(url, bucket, path)
+
+
+class Directory:
+    """A `Store` in a directory. It never creates the root, which may be a missing mount."""
+
+    def __init__(self, url: str, root: Path) -> None:
+        self.url, self._root = url, root
+
+    @contextlib.contextmanager
+    def _errors(self) -> Iterator[None]:
+        """Convert errors, and look for the root afterwards, so that its absence is never taken for an empty folder."""
+        try:
+            try:
+                yield
+            finally:
+                os.close(os.open(self._root, os.O_RDONLY | os.O_DIRECTORY))
+        except (FileNotFoundError, NotADirectoryError) as error:
+            if self._root.is_dir():
+                raise ArchiveError(f"{self.url}: {error.filename}: {error.strerror}; check what else changes that directory") from None
+            raise ArchiveError(f"{self.url}: there is no such directory; mount its disk, or create it for the node's user") from None
+        except OSError as error:
+            raise ArchiveError(f"{self.url}: {error.strerror}; check that file system, and this user's permissions") from None
+
+    def put(self, name: str, data: bytes) -> None:
+        path = self._root / name
+        temporary = path.with_name(f".{secrets.token_hex(8)}.part")
+        with self._errors():
+            for folder in reversed(Path(name).parents[:-1]):
+                with contextlib.suppress(FileExistsError):
+                    (self._root / folder).mkdir(mode=0o700)
+                    sync_directory(self._root / folder.parent)
+            try:
+                with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+                    file.write(data)
+                    file.flush()
+                    flush(file.fileno())
+                temporary.replace(path)
+            finally:
+                temporary.unlink(missing_ok=True)
+            sync_directory(path.parent)
+
+    def get(self, name: str) -> bytes:
+        with self._errors():
+            try:
+                return (self._root / name).read_bytes()
+            except FileNotFoundError:
+                raise Unreadable(f"the object {name} is missing") from None
+
+    def names(self, folder: str) -> list[str]:
+        with self._errors():
+            return sorted(self._below(folder))
+
+    def _below(self, folder: str) -> Iterator[str]:
+        for entry in self._entries(folder):
+            name = f"{folder}/{entry.name}"
+            yield from self._below(name) if entry.is_dir(follow_symlinks=False) else (name,)
+
+    def folders(self, folder: str) -> list[str]:
+        with self._errors():
+            return sorted(entry.name for entry in self._entries(folder) if entry.is_dir())
+
+    def _entries(self, folder: str) -> list[os.DirEntry[str]]:
+        try:
+            return list(os.scandir(self._root / folder))
+        except FileNotFoundError:
+            return []
+
+    def delete(self, names: Sequence[str]) -> None:
+        with self._errors():
+            for name in names:
+                (self._root / name).unlink(missing_ok=True)
+            for folder in sorted({folder for name in names for folder in Path(name).parents[:-1]}, reverse=True):
+                with contextlib.suppress(OSError):  # It has further objects.
+                    (self._root / folder).rmdir()
