@@ -6,7 +6,7 @@ import pykka
 import pytest
 
 from coterie import DeadlineExceeded, NoQuorum, NotLeader, StorageError
-from coterie.actors.errors import DeadlineExceeded, Indeterminate
+from coterie.actors.errors import Indeterminate
 from coterie.actors.messages import Applied
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.futures import succeeded
