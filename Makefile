@@ -8,6 +8,7 @@ WORKERS ?= 4
 LOWEST := build/lowest
 NEWEST := build/newest
 COMPOSE := build/compose
+SEAWEEDFS := build/seaweedfs
 # The tests of actors, values and tasks that `make newest` chooses from, and the packages that they import.
 NEWEST_TESTS := tests/unit/durable tests/unit/sdk tests/unit/taskqueue tests/features/actors tests/features/tasks
 NEWEST_PACKAGES := django freezegun gevent httpx hypothesis numpy pytest pytest-timeout pytest-xdist sqlmodel
@@ -16,12 +17,12 @@ PYTEST := COTERIE_TEST_CAMPAIGNS=short $(BIN)/python -m pytest
 RELEASE := $(BIN)/python -m tools.release
 # `make lowest` runs the quick tests of the code that uses our dependencies directly. `make release` runs all quick tests there.
 LOWEST_TESTS := tests/features $(addprefix tests/unit/,actors/buffer actors/config actors/disk actors/management actors/runtime \
-	actors/test_tracing.py cli durable node/metrics proto sdk transport)
+	actors/test_tracing.py cli durable node/archive node/metrics proto sdk transport)
 # The generated pages depend on the version of click, so only the usual environment compares them.
 NOT_LOWEST := --ignore=tests/unit/test_docs.py
 
 .DEFAULT_GOAL := help
-.PHONY: help install test lint types contracts quick rest alone lowest lowest-install newest newest-install peers integration release long sim chaos chaos-actors chaos-examples chaos-tasks chaos-celery chaos-full chaos-damage chaos-bits chaos-replicas chaos-clients chaos-deploys compose-files containers stress failover calm endurance bench demo wheel package docs reference screenshots proto clean
+.PHONY: help install test lint types contracts quick rest alone lowest lowest-install newest newest-install peers integration release long sim chaos chaos-actors chaos-examples chaos-tasks chaos-celery chaos-full chaos-damage chaos-bits chaos-replicas chaos-clients chaos-deploys compose-files seaweedfs containers stress failover calm endurance bench demo wheel package docs reference screenshots proto clean
 
 help:
 	@echo "make test       linter, type checker, import contracts and the quick tests (creates the environment first)"
@@ -110,6 +111,16 @@ compose-files:
 else
 compose-files: install $(COMPOSE)/bin/docker-compose
 	PATH="$(abspath $(COMPOSE))/bin:$$PATH" $(BIN)/python -m pytest tests/deploy/test_compose_files.py
+endif
+
+$(SEAWEEDFS)/bin/weed:
+	micromamba create --quiet --yes --prefix $(abspath $(SEAWEEDFS)) --override-channels --channel conda-forge 'seaweedfs>=4.18'
+
+ifeq ($(shell command -v micromamba),)
+seaweedfs:
+	@echo "not installing SeaweedFS, which the tests of the archive's bucket need; install micromamba first"
+else
+seaweedfs: $(SEAWEEDFS)/bin/weed
 endif
 
 test: install

@@ -18,7 +18,7 @@ from packaging.requirements import Requirement
 from packaging.version import Version
 
 ROOT = Path(__file__).resolve().parent.parent
-EXTRAS = ("celery", "gocluster")  # not `otlp`, which would raise the version of OpenTelemetry's SDK
+EXTRAS = ("celery", "gocluster", "s3")  # not `otlp`, which would raise the version of OpenTelemetry's SDK
 SYSTEM_PYTHON = Path("/usr/bin/python3")
 # These packages come from the other environment, but need more on an older Python: redis needs async-timeout before 3.11.3.
 WITH_BACKPORTS = ("redis",)

@@ -15,15 +15,10 @@ from typing import Protocol
 from coterie.actors.config.archive import parse_archive
 from coterie.actors.disk.flush import flush
 from coterie.actors.disk.lmdb_env import sync_directory
-from coterie.actors.errors import StorageError
+from coterie.node.archive.bucket import Bucket
+from coterie.node.archive.errors import ArchiveError, Unreadable
 
-
-class ArchiveError(StorageError):
-    """The archive doesn't answer, or refuses. The text has no credentials."""
-
-
-class Unreadable(ArchiveError):
-    """The archive answers, but an object is missing, damaged, or has another key."""
+__all__ = ["ArchiveError", "Directory", "Store", "Unreadable", "open_store"]
 
 
 class Store(Protocol):
@@ -55,8 +50,6 @@ def open_store(url: str) -> Store:
         raise ArchiveError(f"the archive's URL {error}") from None
     if not bucket:
         return Directory(url, Path(path))
-    from coterie.node.archive.bucket import Bucket
-
     return Bucket(url, bucket, path)
 
 

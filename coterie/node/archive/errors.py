@@ -1,0 +1,13 @@
+"""The errors of an archive, which both stores raise."""
+
+from __future__ import annotations
+
+from coterie.actors.errors import StorageError
+
+
+class ArchiveError(StorageError):
+    """The archive doesn't answer, or refuses. The text has no credentials."""
+
+
+class Unreadable(ArchiveError):
+    """The archive answers, but an object is missing, damaged, or has another key."""

@@ -1,0 +1,201 @@
+"""The bucket's variables, and the answers that SeaweedFS doesn't give."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import traceback
+from collections.abc import Callable, Iterator
+from http.server import BaseHTTPRequestHandler, HTTPServer
+
+import pytest
+
+from coterie.node.archive import bucket
+from coterie.node.archive.stores import ArchiveError, Unreadable, open_store
+from tests.support.ports import free_port
+from tests.support.seaweed import KEY_ID, SECRET, use_bucket
+
+URL = "s3://shop/archive"
+EMPTY = "<ListBucketResult></ListBucketResult>"
+
+
+@pytest.fixture(autouse=True)
+def _closed_port():
+    with use_bucket(free_port()):
+        yield
+
+
+def error(code: str) -> str:
+    return f"<Error><Code>{code}</Code><AWSAccessKeyId>{KEY_ID}</AWSAccessKeyId><Message>{SECRET}</Message></Error>"
+
+
+@contextlib.contextmanager
+def answering(answer: Callable[[str], tuple[int, str]]) -> Iterator[list[str]]:
+    """Run a server that computes a status and a body from a path. Yields the paths of its requests."""
+    paths: list[str] = []
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self):
+            self.rfile.read(int(self.headers.get("Content-Length", 0)))
+            paths.append(self.path)
+            status, body = answer(self.path)
+            self.send_response(status)
+            self.send_header("Content-Length", str(len(body)))
+            self.end_headers()
+            self.wfile.write(body.encode())
+
+        def do_PUT(self):
+            self.do_GET()
+
+        def do_POST(self):
+            self.do_GET()
+
+        def log_message(self, *_):
+            pass
+
+    with HTTPServer(("127.0.0.1", 0), Handler) as server, use_bucket(server.server_port):
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        try:
+            yield paths
+        finally:
+            server.shutdown()
+
+
+def refusal(work: Callable[[], object]) -> str:
+    """Return the text of an ArchiveError, after checking all that a reporter of errors could collect from it."""
+    with pytest.raises(ArchiveError) as raised:
+        work()
+    assert not isinstance(raised.value, Unreadable)
+    assert raised.value.__cause__ is None
+    assert raised.value.__context__ is None
+    shown = "".join(traceback.TracebackException.from_exception(raised.value, capture_locals=True).format())
+    assert [each for each in (KEY_ID, SECRET) if each in shown] == []
+    return str(raised.value)
+
+
+@pytest.mark.parametrize(
+    ("status", "body", "advice"),
+    [
+        (403, error("InvalidAccessKeyId"), "check AWS_ACCESS_KEY_ID"),
+        (403, "", "access is denied"),
+        (400, error("ExpiredToken"), "renew AWS_SESSION_TOKEN"),
+        (301, error("PermanentRedirect"), "set AWS_REGION"),
+        (404, error("NoSuchBucket"), "no such bucket"),
+        (404, "<html>Not found</html>", "doesn't answer like S3"),
+        (409, error("OperationAborted"), "409 OperationAborted"),
+        (503, error("SlowDown"), "overloaded"),
+        (400, error(KEY_ID), "the answer was 400)"),
+    ],
+)
+def test_each_request_reports_only_the_cause_of_a_refusal(status, body, advice):
+    with answering(lambda _: (status, body)):
+        store = open_store(URL)
+        assert advice in refusal(lambda: store.put("a", b"x"))
+        assert advice in refusal(lambda: store.get("a"))
+        assert advice in refusal(lambda: store.names("a"))
+        assert advice in refusal(lambda: store.folders(""))
+        assert advice in refusal(lambda: store.delete(["a"]))
+
+
+def test_a_web_page_is_no_empty_archive():
+    with answering(lambda _: (200, "<html><body>Log in</body></html>")):
+        store = open_store(URL)
+        assert "doesn't answer like S3" in refusal(lambda: store.folders(""))
+        assert "doesn't answer like S3" in refusal(lambda: store.names("a"))
+        assert "doesn't answer like S3" in refusal(lambda: store.put("a", b"x"))
+
+
+def test_an_archive_can_be_empty_for_credentials_that_may_list_only_its_path():
+    with answering(lambda path: (200, EMPTY) if "list-type" in path else (403, error("AccessDenied"))):
+        assert open_store(URL).folders("") == []
+
+
+def test_an_object_is_missing_only_if_its_bucket_exists():
+    with answering(lambda path: (404, error("NoSuchBucket" if "list-type" in path else "NoSuchKey"))):
+        assert "no such bucket" in refusal(lambda: open_store(URL).get("a"))
+
+
+def test_an_object_that_was_not_deleted_is_an_error():
+    body = f"<DeleteResult><Error><Key>archive/a</Key><Code>AccessDenied</Code><Message>{KEY_ID}</Message></Error></DeleteResult>"
+    with answering(lambda _: (200, body)):
+        assert "access is denied" in refusal(lambda: open_store(URL).delete(["a"]))
+
+
+def test_a_failing_server_gets_few_retries():
+    with answering(lambda _: (500, "")) as paths:
+        refusal(lambda: open_store(URL).get("a"))
+    assert len(paths) <= 3
+
+
+def test_a_stopped_server_is_named():
+    assert "refuses the connection" in refusal(lambda: open_store(URL).folders(""))
+
+
+def test_a_request_to_a_hanging_server_ends(monkeypatch):
+    monkeypatch.setattr(bucket, "TIMEOUT", 0.1)
+    with socket.create_server(("127.0.0.1", 0)) as server, use_bucket(server.getsockname()[1]):
+        assert "hasn't answered in time" in refusal(lambda: open_store(URL).put("a", b"x"))
+
+
+@pytest.mark.ci
+def test_a_hanging_server_delays_no_interrupt():
+    program = f"from coterie.node.archive import bucket; bucket.TIMEOUT = 3600; bucket.Bucket({URL!r}, 'shop', '').get('a')"
+    with socket.create_server(("127.0.0.1", 0)) as server, use_bucket(server.getsockname()[1]):
+        with subprocess.Popen([sys.executable, "-c", program], stderr=subprocess.PIPE) as process, server.accept()[0]:
+            process.send_signal(signal.SIGINT)
+            _, errors = process.communicate()
+        assert errors.endswith(b"KeyboardInterrupt\n")
+
+
+@pytest.mark.parametrize(
+    ("variable", "value"),
+    [
+        ("AWS_ACCESS_KEY_ID", f"{KEY_ID}\n"),
+        ("AWS_SECRET_ACCESS_KEY", f"{SECRET} "),
+        ("AWS_SESSION_TOKEN", f"{SECRET}\r"),
+        ("AWS_REGION", "eu west"),
+        ("AWS_REGION", ""),
+        ("AWS_ENDPOINT_URL", "http://127.0.0.1:PORT "),
+        ("AWS_ENDPOINT_URL", "127.0.0.1:PORT"),
+        ("AWS_ENDPOINT_URL", "http://127.0.0.1:99999"),
+        ("AWS_ENDPOINT_URL_S3", f"http://{KEY_ID}:{SECRET}@127.0.0.1:PORT"),
+    ],
+)
+def test_a_malformed_variable_is_named_and_not_shown(variable, value, capfd):
+    os.environ[variable] = value.replace("PORT", str(free_port()))
+    assert variable in refusal(lambda: open_store(URL))
+    assert capfd.readouterr().err == ""
+
+
+def test_the_endpoint_for_s3_comes_first():
+    closed = os.environ["AWS_ENDPOINT_URL"]
+    with answering(lambda _: (200, "data")):
+        os.environ["AWS_ENDPOINT_URL_S3"] = os.environ["AWS_ENDPOINT_URL"] + "/"
+        os.environ["AWS_ENDPOINT_URL"] = closed
+        assert open_store(URL).get("a") == b"data"
+
+
+def test_only_amazon_may_do_without_credentials():
+    """No client is created here, because it would ask the metadata service."""
+    own = {"AWS_ENDPOINT_URL": "http://127.0.0.1:8333"}
+    assert "no credentials" in bucket.wrong_variable(own)
+    assert "AWS_SECRET_ACCESS_KEY is not set" in bucket.wrong_variable(own | {"AWS_ACCESS_KEY_ID": KEY_ID})
+    assert bucket.wrong_variable(own | {"AWS_WEB_IDENTITY_TOKEN_FILE": "token"}) == ""
+    assert bucket.wrong_variable({}) == ""
+
+
+def test_a_panic_becomes_an_error(monkeypatch):
+    monkeypatch.setattr(bucket, "wrong_variable", lambda _: "")
+    os.environ["AWS_ACCESS_KEY_ID"] += "\n"
+    assert "PanicException; check the AWS_* variables" in refusal(lambda: open_store(URL).get("a"))
+
+
+def test_a_missing_obstore_names_the_extra(monkeypatch):
+    monkeypatch.setitem(sys.modules, "obstore.store", None)
+    with pytest.raises(ArchiveError, match=r"pip install 'coterie\[s3\]'"):
+        open_store(URL)
