@@ -119,7 +119,7 @@ def _attempt(work: Callable[[], T]) -> T | _Failure:
 
 
 def _interruptibly(work: Callable[[], T]) -> T | _Failure:
-    """Attempt a request outside the main thread, where obstore would delay the handlers of signals."""
+    """Attempt a request outside the main thread, where it would delay signals."""
     if threading.current_thread() is not threading.main_thread():
         return _attempt(work)
     outcome: Future[T | _Failure] = Future()
@@ -239,7 +239,10 @@ class Bucket:
         return self._request(lambda: any(self._store.list(folder, chunk_size=1)))
 
     def _check_server(self) -> None:
-        """Raise ArchiveError unless the server speaks S3, because obstore takes a web page for an empty listing."""
+        """Raise ArchiveError unless the server speaks S3.
+
+        obstore takes a web page for an empty listing.
+        """
         outcome = self._try(lambda: self._store.get(_ABSENT))
         if not isinstance(outcome, _Failure):
             raise ArchiveError(f"{self.url}: {_NO_S3}")
