@@ -22,7 +22,7 @@ from tests.support.ports import free_address
 from tests.support.processes.commands import clusterctl
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.long, pytest.mark.integration]
+pytestmark = pytest.mark.long
 
 ODD = "is the odd replica"
 UNDECIDED = "no majority tells which is right"

@@ -17,6 +17,8 @@ RESULT = Output("reply", "", b"1")
 class Repeat:
     """The turn of a coroutine, whose stored steps took these seconds, in this order."""
 
+    repays_asks = False
+
     def __init__(self, **took):
         self.now = 0.0
         self.got = {}
