@@ -129,6 +129,13 @@ class Backup:
         """
         return io.BufferedReader(_Pieces(self._stream, self._snapshot))
 
+    def extend(self, entries: Iterable[LogEntry]) -> None:
+        """Add later entries, and store them behind the end of the file, which is then no valid backup."""
+        for some in _portions(entries):
+            self._entries.append(self._stream.seek(0, io.SEEK_END))
+            self._stream.write(encode_frame(ENTRIES, some))
+            self.header = attrs.evolve(self.header, last=(some[-1][0], some[-1][1]))
+
     def entries(self) -> Iterator[LogEntry]:
         """Yield the log entries after the snapshot. Raises WireError."""
         for position in self._entries:

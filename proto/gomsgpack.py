@@ -426,6 +426,14 @@ def time_from_unix(nanoseconds: int) -> bytes:
     return _BINARY.pack(1, seconds + UNIX_EPOCH, fraction, _UTC)
 
 
+def unix_milliseconds(data: bytes) -> int:
+    """Convert a time of Go to milliseconds since 1970. No time, or an earlier one, gives 0."""
+    if not is_binary_time(data):
+        return 0
+    _, seconds, fraction, _ = _BINARY.unpack_from(data)
+    return int(max(0, (seconds - UNIX_EPOCH) * 1000 + fraction // 1_000_000))
+
+
 def is_binary_time(data: bytes) -> bool:
     """Return whether `data` has the format of `Time.MarshalBinary`."""
     return (len(data) == 15 and data[0] == 1) or (len(data) == 16 and data[0] == 2)

@@ -179,6 +179,27 @@ ROWS_UNPROTECTED: Final = Kind(
     "A node is still adding the protection against damaged pages to the data of an earlier version.",
     "Wait. If the work has paused, mend the cause that the notice names.",
 )
+ARCHIVE_BEHIND: Final = Kind(
+    "archive_behind",
+    CLUSTER,
+    WARNING,
+    "The archive lacks recent writes, or the leader can't maintain it.",
+    "Mend the cause that the warning names. The leader then catches up by itself.",
+)
+ARCHIVE_GAP: Final = Kind(
+    "archive_gap",
+    CLUSTER,
+    NOTICE,
+    "Some past moments can't be restored from the archive.",
+    "Run `coterie check` with the archive's URL to list them. For longer outages, raise `trailing_entries` and `trailing_bytes`.",
+)
+ARCHIVE_FORKED: Final = Kind(
+    "archive_forked",
+    CLUSTER,
+    NOTICE,
+    "A copy of this cluster has written to the same lineage, so the leader has begun a new one.",
+    "Give the copy another archive, and delete the lineages that you don't need.",
+)
 REPLICA_ODD: Final = Kind(
     "replica_odd",
     CLUSTER,

@@ -256,6 +256,9 @@ class QuorumComponents(Protocol):
     def reads_log(self, node: str) -> bool:
         """Return False if `node` has reported that it cannot read all of the log."""
 
+    def founding_obstacle(self) -> str:
+        """Return why the archive keeps this node from founding a cluster, or ""."""
+
 
 class QuorumManager:
     """Changes the quorum and forms clusters. Runs in the supervisor's thread.
@@ -303,7 +306,7 @@ class QuorumManager:
     def _choose_founding(self) -> Founding | FirstNode | ReplicaFounding | None:
         """Return the rules for forming a cluster, or None.
 
-        With `bootstrap` but without seeds, Raft forms the cluster itself.
+        With `bootstrap` but without seeds or an archive, Raft forms the cluster itself.
         """
         config, stored = self._config, self._file.now
         if stored.cluster:
@@ -314,7 +317,7 @@ class QuorumManager:
                 expect = config.bootstrap_expect
                 return ReplicaFounding(config.node_id, address, self._directory, expect, stored.founder, stored.promises, stored.saw)
             return Founding(config.node_id, address, config.bootstrap_expect, stored.founder, stored.promises)
-        if config.bootstrap and has_seeds(config):
+        if config.bootstrap and (has_seeds(config) or config.archive):
             return FirstNode(config.node_id, self._components.addresses["raft"], stored.founder, stored.promises)
         return None
 
@@ -505,13 +508,17 @@ class QuorumManager:
         membership = self._observed.membership
         if isinstance(founding, ReplicaFounding):
             decision = founding.decide(membership, now)
-            if decision.note != self._notes.get("founding"):
-                self._warn_at = now + LONG_WAIT
-            elif now >= self._warn_at:
-                self._warn_at = math.inf
-                self._log.warning("%s", decision.note)
         else:
             decision = founding.decide((*membership.members, *membership.unheard), _unanswered(membership), self._directory[:8])
+        # A node that knows of a cluster only joins, and so never waits for the archive.
+        joins = not decision.servers and (decision.saw or cluster_ids(membership.members))
+        if not joins and (obstacle := self._components.founding_obstacle()):
+            decision = attrs.evolve(decision, servers=(), note=obstacle)
+        if decision.note != self._notes.get("founding"):
+            self._warn_at = now + (LONG_WAIT if isinstance(founding, ReplicaFounding) else math.inf)
+        elif now >= self._warn_at:
+            self._warn_at = math.inf
+            self._log.warning("%s", decision.note)
         self._note("founding", warning_kinds.FOUNDING(decision.note))
         before = self.meta()
         self._file.promise(decision.founder, decision.promises, decision.saw)

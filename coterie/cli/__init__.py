@@ -16,7 +16,7 @@ from typing import Any, TextIO
 import click
 
 from coterie import __version__
-from coterie.cli import actors, cache, cluster, data, jobs, maintenance, state, tasks, tls_export, ui
+from coterie.cli import actors, archive, cache, cluster, data, jobs, maintenance, state, tasks, tls_export, ui
 from coterie.cli.choice import ask_node, development_directory, one_secret
 from coterie.cli.flags import FILE_OR_STREAM, LOG, OUTPUT, PATH, PATH_TEXT, SETTINGS, command, examples, flag, typed_flags, variable_of
 from coterie.cli.invocation import Program, hide_secret
@@ -105,7 +105,7 @@ def restart(data: Path | None) -> None:
 @flag("data", "Data directory of the node. Default: .coterie of the current project.", type=PATH, metavar="DIRECTORY")
 @click.option("--keep", is_flag=True, help="Keep this replica's state, and mark the replicas that differ from it as odd.")
 def replace(data: Path | None, keep: bool) -> None:
-    """Give the running replica on this machine the state of the others.
+    """Give this machine's replica the state of the others.
 
     Use it when the status says that this replica is odd. The node restarts, moves its files aside, and gets a copy from the leader.
     The command refuses if the other replicas can't supply that copy, or can't form a quorum meanwhile.
@@ -227,6 +227,7 @@ for each in (
     jobs.jobs,
     cache.cache,
     *maintenance.COMMANDS,
+    archive.archive,
     version,
     completion,
 ):

@@ -30,7 +30,7 @@ SECTIONS: Final = {
     ),
     "Use": ("publish", "subscribe", "map", "lock", "write", "read", "apply"),
     "Operate": ("secret", "run", "worker", "restart", "join", "leave", "transfer", "backup", "tls", "token", "completion"),
-    "Repair": ("dead-letters", "check", "compact", "replace", "restore", "recover"),
+    "Repair": ("dead-letters", "check", "compact", "replace", "restore", "archive", "recover"),
 }
 
 

@@ -18,7 +18,7 @@ from typing import IO, TYPE_CHECKING, Any, Final
 
 import click
 
-from coterie.cli import streams
+from coterie.cli import archive, streams
 from coterie.cli.addresses import Address, format_address
 from coterie.cli.answers import print_answer
 from coterie.cli.choice import Choice
@@ -42,6 +42,7 @@ from coterie.cli.progress import Progress
 from coterie.transport.escaping import as_argument
 
 if TYPE_CHECKING:
+    from coterie.node.archive.reading import Joined
     from coterie.node.maintenance.backup import Verified
     from coterie.node.maintenance.pending import ActorCounts, Pending
     from coterie.proto.raft_messages import Configuration
@@ -71,18 +72,23 @@ def _as_command_errors() -> Iterator[None]:
 # -- check ------------------------------------------------------------------------------------------------------------------------
 
 
-@command("check", "/var/lib/n1", "/var/lib/n1 --output json | jq '.findings[].what'", "n1.backup")
-@click.argument("path", type=FILE_OR_STREAM, metavar="DATA_DIR|FILE")
+@command("check", "/var/lib/n1", "/var/lib/n1 --output json | jq '.findings[].what'", "n1.backup", "s3://shop/coterie")
+@click.argument("path", type=FILE_OR_STREAM, metavar="DATA_DIR|FILE|URL")
+@archive.LINEAGE
 @BUFFER_DIR
 @OUTPUT
-def check(path: str, repl_buffer_dir: Path | None, output: str | None) -> None:
-    """Verify the data directory of a stopped node, or a backup. Changes nothing.
+def check(path: str, lineage: str | None, repl_buffer_dir: Path | None, output: str | None) -> None:
+    """Verify a stopped node's data, a backup or an archive. Changes nothing.
 
     Checks all data: checksums, indices, terms, sequence numbers, records and the configuration. FILE may be a pipe, or - for standard input.
+    With the URL of an archive, it reads all objects, and needs COTERIE_ARCHIVE_KEY if they are encrypted.
     Exit code: 0 sound, 1 damaged, 2 cannot be checked, for example because the node is running.
     """
     from coterie.node.maintenance.actor_counts import in_directory
 
+    if _names_archive(path, lineage):
+        exit_with(OK if archive.check(path, lineage, output) else REFUSED)
+        return
     if streams.is_stream(path) or Path(path).is_file():
         document, view = _check_backup(path), "backup_view"
     else:
@@ -91,6 +97,17 @@ def check(path: str, repl_buffer_dir: Path | None, output: str | None) -> None:
         document["actors"] = _actors_document(lambda: in_directory(Path(path), repl_buffer_dir)) if is_readable else None
     print_answer(document, view, output)
     exit_with(OK if document["sound"] else REFUSED)
+
+
+def _names_archive(path: str, *flags: str | None) -> bool:
+    """Return whether an argument is an archive's URL. If not, refuse the flags for archives."""
+    from coterie.actors.config.archive import is_archive
+
+    if is_archive(path) and not os.path.lexists(path):
+        return True
+    if any(each is not None for each in flags):
+        raise CommandError(f"--at and --lineage need the URL of an archive, such as s3://bucket/path or file:///path, got {path!r}")
+    return False
 
 
 def _actors_document(count: Callable[[], ActorCounts | None]) -> Document | None:
@@ -441,11 +458,14 @@ def _warn_if_stale(node: str, stale: str | None, as_of: str | None) -> None:
 @command(
     "restore",
     "shop.backup /var/lib/shop",
+    "s3://shop/coterie /var/lib/shop --at 2027-01-03T09:41Z",
     "n1.backup /var/lib/n1 --id n1 --raft-addr 10.0.0.1:9520",
     "n1.backup /var/lib/n2 --id n2 --peers peers.json",
 )
-@click.argument("file", type=FILE_OR_STREAM, metavar="FILE")
+@click.argument("file", type=FILE_OR_STREAM, metavar="FILE|URL")
 @click.argument("data_dir", type=PATH, metavar="DATA_DIR")
+@flag("at", "The moment to restore from an archive, with its time zone. Default: the latest.", variable=False, metavar="TIME")
+@archive.LINEAGE
 @flag("id", "Id of the node. Needed with --raft-addr and --peers.", metavar="ID")
 @flag(
     "raft-addr", "Raft address at which other nodes reach this node. The new quorum then consists only of this node.", metavar="HOST:PORT"
@@ -470,6 +490,8 @@ def _warn_if_stale(node: str, stale: str | None, as_of: str | None) -> None:
 def restore(
     file: str,
     data_dir: Path,
+    at: str | None,
+    lineage: str | None,
     id: str | None,  # noqa: A002 - the flag's name
     raft_addr: str | None,
     peers: str | None,
@@ -478,10 +500,10 @@ def restore(
     skip_missed_runs: bool,
     output: str | None,
 ) -> None:
-    """Create the data directory of a new cluster from a backup.
+    """Create a new cluster's data from a backup or an archive.
 
     The new cluster has the records of the old cluster, and continues its sequence numbers. DATA_DIR must be new or empty.
-    FILE may be a pipe, or - for standard input.
+    FILE may be a pipe, or - for standard input. An encrypted archive needs COTERIE_ARCHIVE_KEY.
     A replica with --hosts needs no further flags. Start it before the other replicas.
     With --peers, restore the same backup on each server. Otherwise, let the other nodes join this node.
     Lists the runs of jobs and the tasks that the new cluster will carry out, although the old one may have done so.
@@ -495,26 +517,41 @@ def restore(
         raise CommandError("give --id with --raft-addr or --peers; for a replica with --hosts, give none of them")
     if (raft_addr is None) == (peers is None):
         raise CommandError("give either --raft-addr, for a quorum of only this node, or --peers, for several servers")
+    from coterie.node.archive.lineage import iso
     from coterie.node.maintenance.backup import restore
     from coterie.node.maintenance.configuration import check_among, peers_document
 
     configuration = _read_peers(peers) if peers is not None else _single_server(id, str(raft_addr))
+    from_archive = _names_archive(file, at, lineage)
+    moment = archive.parse_moment(at) if at is not None else None
+    joined: Joined | None = None
     with _as_command_errors():
         check_among(id, configuration)
         try:
-            with _open_backup(file) as content, Progress() as tell:
-                verified = _verify(content)
+            with _temporary_copy() if from_archive else _open_backup(file) as content, Progress() as tell:
+                if from_archive:
+                    lineage, joined = archive.join(file, lineage, moment, content)
+                verified = joined.verified if joined is not None else _verify(content)
                 tell("restoring")
                 made = restore(verified, data_dir, repl_buffer_dir, id, configuration, not deliver_again, skip_missed_runs)
         except OSError as error:
             raise CommandError(f"{file}: {error.strerror}; give a backup that you can read") from None
-    _warn_if_stale(verified.header.node_id, verified.header.stale, verified.header.as_of)
+    as_of = verified.header.as_of or verified.header.created
+    if joined is None:
+        _warn_if_stale(verified.header.node_id, verified.header.stale, verified.header.as_of)
+    else:
+        as_of = iso(joined.reached)
+        for note in joined.notes:
+            print_note(f"warning: {note}")
+    tasks = sum(sum(counts.values()) for counts in made.pending.tasks.values())
     if not as_table(output):
         print_json(
             {
                 "path": str(data_dir),
                 "node": id,
                 "from": verified.header.node_id,
+                "lineage": lineage,
+                "as_of": as_of,
                 "records": verified.records,
                 "first_index": made.first_index,
                 "last_index": made.last_index,
@@ -528,15 +565,20 @@ def restore(
             }
         )
         return
-    print_line(
-        f"restored {verified.records} records of {verified.header.node_id} to {data_dir}, as of {verified.header.as_of or verified.header.created}"
-    )
+    actors = made.pending.actors
+    keys, rows = (actors.keys, actors.rows) if actors is not None else (0, 0)
+    counted = "" if made.pending.unknown else f", {keys:,} keys, {rows:,} rows and {tasks:,} unfinished tasks,"
+    print_line(f"restored {verified.records:,} records of {verified.header.node_id}{counted} to {data_dir}, as of {as_of}")
+    if joined is not None:
+        print_line(f"the lineage {lineage} stays until you delete it, and the new cluster writes its own")
+        print_line(f"handlers of topics continue where they were at {iso(joined.base)}, and all work since {as_of} may happen again")
     print_line(f"the log of {id} continues after entry {made.last_index}, in term {made.term}")
     for line in _pending_lines(made.pending, skip_missed_runs):
         print_line(line)
     if others := [server.id for server in configuration.servers if server.id != id]:
         flags = "--peers and --skip-missed-runs" if skip_missed_runs else "--peers"
-        print_line(f"next: restore the same backup with the same {flags} for {', '.join(others)}, then start all of them")
+        same = "the same backup" if joined is None else f"the same lineage --at {as_of}"
+        print_line(f"next: restore {same} with the same {flags} for {', '.join(others)}, then start all of them")
     elif for_replica:
         print_line(f"next: start one replica with COTERIE_DATA={data_dir}, and when it is ready the others, with empty directories")
     else:

@@ -60,6 +60,7 @@ from coterie.mesh.broadcasts.actor import LiveActor, LiveActorMessage
 from coterie.mesh.cache.actor import AwaitHandover, CacheActor, CacheMessage, Offered
 from coterie.mesh.cache.mirror import LONGEST_LEASE
 from coterie.mesh.streams import Mesh
+from coterie.node.archive.archiver import LONGER_LOG, Archiver
 from coterie.node.comparison import Comparison
 from coterie.node.fitness import Fitness
 from coterie.node.interop import Interop
@@ -157,6 +158,7 @@ class Components:
         self._closing_since = 0.0
         self.fitness = Fitness()  # the supervisor replaces it, and any thread may read it
         self._routine_check: RoutineCheck | None = None
+        self.archiver: Archiver | None = None
         self.saves_cache = True
         self.damage: dict[str, str] = {}
         self.repair = ""
@@ -212,6 +214,7 @@ class Components:
         self._open_protection(buffer)
         self.comparison.start()
         self._closing.append(self.comparison.close)
+        self._open_archive(log)
         for handler, ours in start_handlers(config.app_handlers):
             self.app_handlers.append(handler)
             if ours:
@@ -285,6 +288,19 @@ class Components:
         buffer.row_tables.on_uncopied = protection.start
         protection.start()
         self._closing.append(protection.close)
+
+    def _open_archive(self, log: RaftLog) -> None:
+        if not self.config.archive:
+            return
+        archiver = self.archiver = Archiver(
+            self.config, log, self.raft, self._supervisor, lambda: self.peers.topology, lambda: self.quorum_file.now.cluster
+        )
+        archiver.start()
+        self._closing.append(lambda: archiver.close(finish=self.saves_cache))
+
+    def founding_obstacle(self) -> str:
+        """Return why the archive keeps this node from founding a cluster, or ""."""
+        return self.archiver.founding_obstacle() if self.archiver is not None else ""
 
     def _report_finding(self, finding: Finding) -> None:
         if finding.may_be_bug:
@@ -429,7 +445,7 @@ class Components:
             heartbeat_timeout=config.heartbeat_timeout,
             election_timeout=config.election_timeout,
             lease_timeout=config.lease_timeout,
-            trailing_entries=config.trailing_entries,
+            trailing_entries=config.trailing_entries * (LONGER_LOG if config.archive and not config.is_explicit("trailing_entries") else 1),
             trailing_bytes=config.trailing_bytes,
             trailing_age=config.trailing_age,
             store_timeout=config.store_timeout,
@@ -441,7 +457,8 @@ class Components:
             log,
             settings,
             applied=self.replication.applied[0],
-            bootstrap=config.bootstrap and not self.quorum_file.now.cluster and not has_seeds(config),  # otherwise `QuorumManager` decides
+            # Otherwise `QuorumManager` decides.
+            bootstrap=config.bootstrap and not (self.quorum_file.now.cluster or has_seeds(config) or config.archive),
             snapshots=self.data_path,
             wait_for_sink=True,
             tls=self.tls,
@@ -599,6 +616,7 @@ class Components:
                 warning_kinds.SECRETS_DIFFER,
                 self._gossip_security.warnings(self.config.node_id) if self._gossip_security is not None else (),
             ),
+            *(self.archiver.warnings() if self.archiver is not None else ()),
             *map(warning_kinds.FOREIGN_MEMBERS, self.interop.warnings(self.peers.topology)),
         )
 

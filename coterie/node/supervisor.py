@@ -400,7 +400,7 @@ class Supervisor(Actor[SupervisorMessage]):
         )
 
     def _waits_for(self) -> str:
-        founding = self._notes.get("founding") if self.config.hosts else ""
+        founding = self._notes.get("founding") if self.config.hosts or self.config.archive else ""
         return founding or self._observed.raft.waits_for or self._catch_up.reason() or self._quorum.waits_for()
 
     # -- inbox ----------------------------------------------------------------------------------------------------------------
@@ -472,7 +472,7 @@ class Supervisor(Actor[SupervisorMessage]):
     def _readiness(self) -> str:
         fitness = judge(self._signs())
         if not self._observed.topology.leader_id and not fitness.sickness:
-            return self._notes.get("founding", NO_LEADER) if self.config.hosts else NO_LEADER
+            return self._notes.get("founding", NO_LEADER) if self.config.hosts or self.config.archive else NO_LEADER
         return fitness.reason
 
     def flush(self) -> None:

@@ -7,9 +7,10 @@ configuration have the same log, and form one cluster.
 
 from __future__ import annotations
 
+import shutil
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from datetime import UTC, datetime
 from itertools import islice
 from pathlib import Path
@@ -23,7 +24,7 @@ from coterie.actors.buffer.contract import BufferWrite
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.buffer.snapshot_check import Content
 from coterie.actors.delivery.positions import KeptPositions
-from coterie.actors.disk.data_dir import HANDLERS_FILE, keep_owner, make_directory, new_node_directory
+from coterie.actors.disk.data_dir import HANDLERS_FILE, LOCK_FILE, NODE_FILE, keep_owner, make_directory, new_node_directory
 from coterie.actors.disk.lmdb_env import HARMLESS
 from coterie.actors.disk.platform_files import names_in
 from coterie.actors.errors import StorageError
@@ -34,14 +35,15 @@ from coterie.actors.raft.log_format import pack_mark
 from coterie.node.maintenance.backup_header import BackupPositions
 from coterie.node.maintenance.configuration import forced_entries, forced_state
 from coterie.node.maintenance.findings import Tell
+from coterie.node.maintenance.own_files import is_own
 from coterie.node.maintenance.pending import Pending, pending_work
 from coterie.node.maintenance.stopped import StoppedNode, stopped_node
 from coterie.node.maintenance.stores import read_entries
 from coterie.proto import backup
 from coterie.proto.command import CHANNELS, COMMANDS_TOPIC, STATE_TOPIC
 from coterie.proto.errors import WireError
-from coterie.proto.raft_messages import Configuration, LogEntry
-from coterie.proto.record_batch import is_shared
+from coterie.proto.raft_messages import COMMAND, Configuration, LogEntry
+from coterie.proto.record_batch import decode_timed, is_shared, kind_of
 
 APPEND: Final = 4096  # entries per transaction
 
@@ -127,7 +129,11 @@ def verify(stream: IO[bytes]) -> Verified:
     Raises:
         WireError: The backup is damaged.
     """
-    found = backup.scan(stream)
+    return verify_scanned(backup.scan(stream))
+
+
+def verify_scanned(found: backup.Backup) -> Verified:
+    """Like `verify`, for a backup whose frames have been checked."""
     header = found.header
     content = snapshots.check(found.snapshot())
     if content.applied != header.applied:
@@ -141,8 +147,23 @@ def verify(stream: IO[bytes]) -> Verified:
         end, count = (entry.index, entry.term), count + 1
     if end != header.last:
         raise WireError(f"backup: its entries end at {end}, but its header says {header.last}")
-    records = sum(next_seq - first_seq for next_seq, first_seq in content.topics.values())
-    return Verified(found, content, records, count, BackupPositions.read(header))
+    records = sum(next_seq - first_seq for topic, (next_seq, first_seq) in content.topics.items() if topic != STATE_TOPIC)
+    return Verified(found, content, records + _published(found.entries()), count, BackupPositions.read(header))
+
+
+def _published(entries: Iterator[LogEntry]) -> int:
+    """Count the records in log entries. Those with the same message id count once."""
+    count = 0
+    ids: set[tuple[str, str]] = set()
+    for entry in entries:
+        if entry.kind != COMMAND or kind_of(entry.data or b"") != "batch":
+            continue
+        with suppress(WireError):  # Every node skips such an entry.
+            for batch in (each for each in decode_timed(entry.data or b"")[1] if each.topic != STATE_TOPIC):
+                named = [(batch.topic, record[1]) for record in batch.records if not isinstance(record, bytes) and record[1]]
+                count += len(batch.records) - len(named)
+                ids.update(named)
+    return count + len(ids)
 
 
 @attrs.define(frozen=True)
@@ -176,6 +197,7 @@ def restore(
     header = verified.header
     # The configuration of the old cluster must not return if later entries are truncated.
     mark = SnapshotMark(*header.applied, header.applied[0], configuration)
+    _clear_unused(directory, buffer_path)
     with new_node_directory(directory, node_id) as identity, ExitStack() as undo:
         where = buffer_path or directory / "buffer"
         if where.exists() and names_in(where, HARMLESS):
@@ -207,6 +229,23 @@ def restore(
         keep_owner(where)
         undo.pop_all()
         return RestoredLog(header.applied[0] + 1, new[-1].index, new[-1].term, pending)
+
+
+def _clear_unused(directory: Path, buffer_path: Path | None) -> None:
+    """Empty the directory of a stopped node that has only waited, as for its archive, and never had an entry or a vote."""
+    if not (directory / NODE_FILE).exists():
+        return
+    with suppress(StorageError, OSError), stopped_node(directory, buffer_path) as node:
+        names = {path.name for path in directory.iterdir()} - {LOCK_FILE, "lost+found"}
+        has_data = node.last[0] or node.log.hard_state().term or node.applied[0] or node.buffer.load().topics
+        if has_data or not all(map(is_own, names)):
+            return
+        _empty(node.buffer.path)
+        for path in (directory / name for name in names):
+            if path.is_dir() and not path.is_symlink():
+                shutil.rmtree(path)
+            else:
+                path.unlink()
 
 
 def _positions(verified: Verified, keep_cursors: bool) -> BufferWrite:

@@ -49,6 +49,7 @@ class ActorCounts(NamedTuple):
     due_timers: int
     waiting_calls: int
     due_calls: int
+    rows: int
 
 
 class Pending(NamedTuple):
@@ -99,6 +100,7 @@ def count_actors(state: SharedState, now: int) -> ActorCounts | None:
         due_timers=sum(timer.due <= now for table in tables for timer in table),
         waiting_calls=calls.total(),
         due_calls=calls[True],
+        rows=sum(keys.rows.counters.row_count for keys in actors.keyed.values()),
     )
 
 

@@ -175,5 +175,5 @@ def test_backup_check_and_restore_count_also_what_only_the_log_has(tmp_path):
         (maintenance.restore, file, tmp_path / "new"),
     ]:
         done = CliRunner().invoke(command, [*map(str, paths), "--output", "json"], catch_exceptions=False)
-        counts = {"actors": 3, "keys": 4, "timers": 2, "due_timers": 1, "waiting_calls": 0, "due_calls": 0}
+        counts = {"actors": 3, "keys": 4, "timers": 2, "due_timers": 1, "waiting_calls": 0, "due_calls": 0, "rows": 0}
         assert json.loads(done.stdout)["actors"] == counts, done.stderr

@@ -1,0 +1,271 @@
+"""Writes the archive during one term of a leader.
+
+The rule for copies of a cluster: a leader continues a lineage only while all that it finds there belongs to its own history. Otherwise it
+begins a new lineage, and never touches the other one again. Only committed entries are uploaded, so a deposed leader does no harm.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable
+from typing import IO, Final, NamedTuple, Protocol
+
+from coterie.actors.raft.log import LogReader
+from coterie.node.archive.history import UNKNOWN, Position, Segment, oldest_time, position_in
+from coterie.node.archive.lineage import (
+    FOLDER,
+    PART,
+    BaseName,
+    Lineage,
+    Manifest,
+    SegmentName,
+    lineages,
+    new_name,
+    origin_of,
+    parse_segment,
+)
+from coterie.node.archive.stores import Store, Unreadable
+from coterie.proto.backup import BackupHeader
+
+SEGMENT_BYTES: Final = 4 << 20
+SEGMENT_ENTRIES: Final = 16_384
+REPLAY_BYTES: Final = 128 << 20  # A new base is due after this many bytes of entries, or after twice the size of the last base.
+DAY: Final = 86_400.0
+SLACK: Final = 1000  # An entry that a base lacks may be this many milliseconds older than the request for that base.
+
+
+class Leader(Protocol):
+    """The node that writes."""
+
+    log: LogReader
+
+    def confirmed_commit(self) -> int:
+        """Return an index that includes all commits before this call. Raises NotLeader."""
+
+
+class Head(NamedTuple):
+    """The end of a lineage's segments, or of its latest base. `time` is 0 if unknown."""
+
+    end: Position
+    time: int
+
+
+class Forked(Exception):
+    """The lineage has objects of another history."""
+
+
+def now_ms() -> int:
+    return time.time_ns() // 1_000_000
+
+
+def _is_own(leader: Leader, head: Head, commit: int) -> bool | None:
+    """Return whether a head belongs to the leader's history. None: it may, but the log is too short to tell."""
+    if head.end.entry > commit:
+        return False
+    while True:
+        with contextlib.suppress(KeyError):  # The log was compacted meanwhile.
+            if head.end.entry >= leader.log.first_index - 1:
+                return not position_in(leader.log, head.end.entry).differs_from(head.end)
+            # What the log has dropped is older than what it keeps, unlike the objects of a copy that still writes.
+            is_older = head.end.term <= leader.log.term(leader.log.first_index - 1) and head.time <= oldest_time(leader.log) + SLACK
+            return None if is_older else False
+
+
+def _segment_head(lineage: Lineage, names: list[SegmentName]) -> Head:
+    last = max(names, key=lambda name: name.last)
+    return Head(lineage.segment(last).position(last.last), last.time)
+
+
+def take_over(leader: Leader, store: Store, key: str, origin: str, stored: int) -> Writer:
+    """Continue this cluster's lineage, or begin one after the entry `stored`.
+
+    Raises ArchiveError and NotLeader.
+    """
+    candidates = [name for name in reversed(lineages(store)) if origin_of(name) == origin]
+    for name in candidates:
+        lineage = Lineage(store, name, key)
+        names, bases = lineage.last_segments(), lineage.bases()
+        try:
+            heads = [_segment_head(lineage, names)] if names else []
+            manifests = [lineage.manifest(base) for base in bases[-1:]]
+        except Unreadable:
+            continue
+        heads += [Head(manifest.end, manifest.began) for manifest in manifests]
+        commit = leader.confirmed_commit()  # This comes after the listing, so no later leader has written what we found.
+        verdicts = [_is_own(leader, head, commit) for head in heads]
+        if heads and False not in verdicts and (True in verdicts or len(candidates) == 1):
+            number = max([*(each.number + 1 for each in names), *(manifest.segment for manifest in manifests)])
+            return Writer(leader, lineage, heads[0].end.entry, number)
+    return Writer(leader, Lineage(store, new_name(origin), key), stored - 1, 0)
+
+
+class Writer:
+    """Writes one lineage. One thread uploads segments, and another does the rest.
+
+    The methods raise ArchiveError.
+
+    Attributes:
+        uploaded: The last entry that needs no upload.
+        base: The latest base, once `audit` has found it.
+        lacks: Why the latest state can't be restored, or "".
+        gap: The entries that were last skipped, as (first, last).
+        listed: How many names the last audit has listed.
+    """
+
+    def __init__(self, leader: Leader, lineage: Lineage, uploaded: int, number: int) -> None:
+        self._leader, self.lineage = leader, lineage
+        self.uploaded, self._number = uploaded, number
+        self.base: BaseName | None = None
+        self.lacks = "the leader has not looked at the objects yet"
+        self.gap = (0, 0)
+        self.listed = 0
+        self._bytes = 0  # This is the size of all entries that this writer has uploaded.
+        self._base_due_at = 0  # When `_bytes` reaches this, a base is due.
+        self._pruned_to: BaseName | None = None
+        self._compared: set[str] = set()  # These overlapping segments have been compared with the others.
+
+    @property
+    def why_not_whole(self) -> str:
+        base = self.base
+        in_gap = self.gap[1] > (base.last if base is not None else 0)
+        return "it needs a new base, because the log was compacted before its upload" if in_gap else self.lacks
+
+    # -- segments -------------------------------------------------------------------------------------------------------------
+
+    def upload(self, commit: int) -> bool:
+        """Upload one segment with entries up to `commit`, if there are any. Returns whether it did."""
+        if self.uploaded >= commit:
+            return False
+        log = self._leader.log
+        follows_gap = self.uploaded + 1 < log.first_index
+        # A base must follow a gap, so the older entries would be of no use. The empty segment records the gap.
+        after = commit if follows_gap else self.uploaded
+        try:
+            entries = [] if follows_gap else log.entries(after + 1, min(commit, after + SEGMENT_ENTRIES), SEGMENT_BYTES)
+            segment = Segment(position_in(log, after), follows_gap, entries)
+        except KeyError:  # The log was compacted meanwhile, so the next call finds a gap.
+            return False
+        self._bytes += self.lineage.put_segment(self._number, segment)
+        if follows_gap:
+            self.gap = (self.uploaded + 1, after)
+        self.uploaded = segment.last
+        self._number += 1
+        return True
+
+    # -- bases ----------------------------------------------------------------------------------------------------------------
+
+    def needs_base(self, keep: float) -> bool:
+        """Return whether a base is due. An idle cluster needs none."""
+        base = self.base
+        if base is None or self.why_not_whole:
+            return True
+        # Without a later base, nothing would ever be old enough to delete.
+        is_old = abs(now_ms() - base.time) > 1000 * min(DAY, keep / 7)
+        return self.uploaded > base.last and (is_old or self._bytes >= self._base_due_at)
+
+    def put_base(self, take: Callable[[], tuple[BackupHeader, IO[bytes]]], persist: Callable[[Callable[[], str]], str]) -> None:
+        """Take a backup, and upload it.
+
+        Args:
+            take: Returns a verified backup, at its start.
+            persist: Repeats the upload of a part, so that a short outage doesn't waste the others.
+        """
+        began, number = now_ms(), self._number
+        header, file = take()
+        with file:
+            base = BaseName(header.last[0], max(began, now_ms()), "")
+            try:
+                end = position_in(self._leader.log, base.last)
+            except KeyError:
+                end = Position(*header.last, UNKNOWN)
+            parts: list[str] = []
+            while content := file.read(PART):
+                parts.append(persist(lambda: self.lineage.put_part(base, len(parts), content)))
+            self.lineage.put_manifest(base, Manifest(end, began, number, file.tell(), parts))
+
+    # -- looking after the objects --------------------------------------------------------------------------------------------
+
+    def audit(self) -> None:
+        """Find out whether the latest state can be restored, mostly from the names of objects.
+
+        Raises Forked and NotLeader.
+        """
+        uploaded, size = self.uploaded, self._bytes
+        bases = self.lineage.bases()
+        names: list[SegmentName] = []
+        try:
+            if not bases:
+                raise Unreadable("it has no base yet")
+            manifest = self.lineage.manifest(bases[-1])
+            names = [name for name in self.lineage.segments(manifest.segment) if name.last > manifest.end.entry]
+            self._refuse_fork(manifest, names)
+            if missing := set(manifest.parts) - set(self.lineage.store.names(self.lineage.parts_folder(bases[-1]))):
+                raise Unreadable(f"the object {min(missing)} is missing")
+            _require_entries(manifest.end.entry, uploaded, names)
+        except Unreadable as error:
+            self.lacks = str(error)
+        else:
+            self._base_due_at = size + max(REPLAY_BYTES, 2 * manifest.size) - sum(name.size for name in names)
+            self.base, self.lacks = bases[-1], ""
+        self.listed = len(bases) + len(names)
+
+    def _refuse_fork(self, manifest: Manifest, names: list[SegmentName]) -> None:
+        lineage = self.lineage
+        ends = [manifest.end, *([_segment_head(lineage, names).end] if names else [])]
+        commit = self._leader.confirmed_commit()
+        if any(_is_own(self._leader, Head(end, 0), commit) is False for end in ends):
+            raise Forked
+        self._compared &= {name.name for name in names}
+        farthest: SegmentName | None = None
+        for name in names:
+            if name.first <= manifest.end.entry + 1 and lineage.segment(name).contradicts(manifest.end):
+                raise Forked
+            if farthest is not None and name.first <= farthest.last and name.name not in self._compared:
+                if lineage.segment(name).forks_from(lineage.segment(farthest)):
+                    raise Forked
+                self._compared.add(name.name)
+            if farthest is None or name.last > farthest.last:
+                farthest = name
+
+    def prune(self, keep: float) -> None:
+        """Delete what only a restore to more than `keep` seconds ago would need. Call `audit` first."""
+        bases = self.lineage.bases()
+        old = [base for base in bases if base.time <= now_ms() - 1000 * keep]
+        if not old or self.why_not_whole or old[-1] == self._pruned_to:
+            return
+        anchor = old[-1]
+        try:
+            self._delete_before(anchor, bases)
+        except Unreadable:
+            self._pruned_to = anchor  # Its successor gets the next chance.
+            raise
+        self._pruned_to = anchor
+
+    def _delete_before(self, anchor: BaseName, bases: list[BaseName]) -> None:
+        """Delete all that comes before a base, after we have read that base again."""
+        lineage, store = self.lineage, self.lineage.store
+        manifest = lineage.manifest(anchor)
+        parts = (f"{lineage.name}/parts/{folder}" for folder in store.folders(f"{lineage.name}/parts"))
+        doomed = [name for folder in parts if folder < lineage.parts_folder(anchor) for name in store.names(folder)]
+        for folder in lineage.log_folders():
+            names = {name: parse_segment(name) for name in store.names(f"{lineage.name}/log/{folder}")}
+            # Other names are left over from interrupted uploads, unless the folder is still in use.
+            is_closed = int(folder) < manifest.segment // FOLDER
+            doomed += [name for name, each in names.items() if (is_closed if each is None else each.last <= anchor.last)]
+            if any(each is not None and each.first > anchor.last for each in names.values()):
+                break
+        earlier = [base.name for base in bases if base < anchor]
+        if doomed or earlier:
+            lineage.copy_parts(manifest, None)
+            store.delete(earlier)
+            store.delete(doomed)
+
+
+def _require_entries(done: int, last: int, names: list[SegmentName]) -> None:
+    """Raise Unreadable unless the segments have all entries after `done`, up to `last`."""
+    for name in names:
+        if name.first <= done + 1:
+            done = max(done, name.last)
+    if done < last:
+        raise Unreadable(f"no object has the entry {done + 1}, so it needs a new base")
