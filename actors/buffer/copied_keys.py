@@ -56,19 +56,26 @@ class CopiedRows:
     # -- reads ------------------------------------------------------------------------------------------------------------------
 
     def get(self, key: bytes) -> bytes | None:
+        body = self._intact(key)
+        if body is None and key.startswith(REWRITTEN) and unseal(key, self._copy_of(key) or b"") is not None:
+            return stand_in(key)
+        return body
+
+    def _intact(self, key: bytes) -> bytes | None:
+        """Return None for a row that is absent, or damaged but dispensable."""
         if self.is_complete:
             sealed = self._transaction.get(key, None, self._rows)
         else:
             sealed = lmdb_search.find(self._environment, self._transaction, self._rows, key)
-        if sealed is None and self._copy_of(key) is None:
-            return None
         copy = self._copy_of(key)
+        if sealed is None and copy is None:
+            return None
         try:
             return self._body(key, sealed, copy)
         except Damaged:
-            if not self._may_lose(key):
-                raise
-        return stand_in(key) if key.startswith(REWRITTEN) and unseal(key, copy or b"") is not None else None
+            if self._may_lose(key):
+                return None
+            raise
 
     def range(self, low: bytes, high: bytes, most: int, reverse: bool) -> list[Row]:
         """See `Storage.range`."""
@@ -80,7 +87,7 @@ class CopiedRows:
             if not (self._may_lose(low) and self._may_lose(high)):
                 raise
         listed = (key for key, _ in self._walk(self._copies, low, high, reverse))
-        return first_rows(((key, body) for key in listed if low <= key < high and (body := self.get(key)) is not None), most)
+        return first_rows(((key, body) for key in listed if low <= key < high and (body := self._intact(key)) is not None), most)
 
     def all(self) -> Iterator[Row]:
         """Yield all rows for a snapshot."""

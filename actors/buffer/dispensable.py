@@ -23,5 +23,5 @@ def stand_in(key: bytes) -> bytes:
     if key.startswith(b"yi"):
         return pack(0)
     if key.startswith(b"yd"):
-        return pack([])
+        return pack(["", 0, [], 0, [], [], [], 0, False])  # An open draft would claim a lost attempt.
     return pack([*_PLACE.unpack(key[-_PLACE.size :]), "", "", "unknown"])

@@ -61,7 +61,7 @@ def test_reads_writes_and_snapshots_pass_a_damaged_row(tmp_path, letters, place,
         assert (storage.get(b"xs"), storage.get(b"z"), storage.get(rows[place][0])) == (None, None, empty)
         for reverse in (False, True):
             assert [*rows_between(storage, b"x", b"xz", reverse), *rows_between(storage, b"z", b"zzz", reverse)] == VITAL
-            found = [row for row in rows_between(storage, letters, letters + b"\xff", reverse) if row[1] != empty]
+            found = list(rows_between(storage, letters, letters + b"\xff", reverse))
             assert found == sorted(set(found) & set(intact), reverse=reverse)
             assert len(found) == len(intact) or not is_in_value, "only a damaged key hides its neighbours"
         assert reports
