@@ -160,7 +160,7 @@ class Publisher(Actor[PublisherMessage]):
             LinkClosed: lambda m: self._forwarding.closed(m.link_id, time.monotonic()),
             SessionClosed: self._session_closed,
             Topology: self._set_topology,
-            StreamedBatches: self._applier.streamed,
+            StreamedBatches: self._snapshots.streamed,
             ProposeCommands: self._propose_commands,
             ProposeEntry: self._proposer.propose_entry,
             OwnPublish: lambda m: self._later(self._queue.add_own, m.publish),

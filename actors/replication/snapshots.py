@@ -8,9 +8,10 @@ from typing import IO
 
 from coterie.actors.buffer.messages import MakeSafe, Restore, RestoreRoster
 from coterie.actors.buffer.snapshots import StateTransfer
-from coterie.actors.errors import CoterieError, InvalidRequest
+from coterie.actors.errors import CoterieError, InvalidRequest, Overloaded
 from coterie.actors.raft.messages import Committed, InstallRoster, InstallSnapshot, MakeDurable, TakeSnapshot
 from coterie.actors.replication.applier import Applier
+from coterie.actors.replication.messages import StreamedBatches
 from coterie.actors.replication.state_machine import StateMachine
 from coterie.actors.runtime import LightFuture, Ref
 from coterie.actors.runtime.futures import WhenDone
@@ -40,7 +41,7 @@ class Snapshots:
         self._applier, self._apply, self._when_done = applier, apply, when_done
         self.foreign: frozenset[str] = frozenset()  # see `Topology`
         self._installing = False
-        self._held: list[Committed] = []
+        self._held: list[Committed | StreamedBatches] = []
         self._content: IO[bytes] | None = None  # of the snapshot that is being installed
 
     def holds(self, entries: Committed) -> bool:
@@ -48,6 +49,13 @@ class Snapshots:
         if self._installing:
             self._held.append(entries)
         return self._installing
+
+    def streamed(self, message: StreamedBatches) -> None:
+        """Pass on streamed batches, but only after an installation, which may have them already."""
+        if self._installing:
+            self._held.append(message)
+        else:
+            self._applier.streamed(message)
 
     def receive(self, message: SnapshotMessage, reply: LightFuture) -> None:
         if isinstance(message, TakeSnapshot) and self._transfer.is_odd():
@@ -68,6 +76,9 @@ class Snapshots:
             reply.set(True)
         elif self._installing:
             reply.fail(InvalidRequest("another snapshot is being installed"))
+        elif isinstance(request, InstallSnapshot) and self._transfer.is_odd():
+            # The majority may be wrong, and then this replica has the only good copy.
+            reply.fail(Overloaded("this replica is odd, so it keeps its files until an operator runs `coterie replace`"))
         elif isinstance(request, InstallSnapshot):
             self._content = request.content
             self._ask_writer(Restore(request.content, end, request.mark), None, reply)
@@ -86,8 +97,11 @@ class Snapshots:
         self._installing, held, self._held = False, self._held, []
         if (error := restored.error) is None and (content := restored.get()) is not None:
             self._applier.become(content, unknown)
-        for committed in held:
-            self._apply(committed)
+        for message in held:
+            if isinstance(message, StreamedBatches):
+                self._applier.streamed(message)
+            else:
+                self._apply(message)
         if error is None:
             reply.set(True)
         else:

@@ -681,6 +681,7 @@ def recover(
     Entries that only the lost servers had are lost. Never start a lost server again.
     If the only voter of a cluster is damaged, --alone drops the damaged rows and lists what is lost.
     """
+    from coterie.node.comparison import odd_in
     from coterie.node.maintenance.configuration import peers_document
     from coterie.node.maintenance.own_files import LOST_FILE
     from coterie.node.maintenance.recover import plan, recover
@@ -699,6 +700,8 @@ def recover(
             raise CommandError(f"{refusal}. --peers never accepts a damaged node, even with --quorum-lost. {remedy}", REFUSED)
     if quorum_lost and not alone:
         print_note("--quorum-lost has no effect with --peers; it only lets --alone accept a damaged node, and this one is intact")
+    if odd := odd_in(repl_buffer_dir or data_dir / "buffer"):
+        print_note(f"warning: this replica is odd, and the new cluster gets its state: {odd}. Unless you trust it, recover another one")
     copy: Path | None = None
     salvaged: Salvaged | None = None
     with _as_command_errors(), Progress(logs=True) as tell:

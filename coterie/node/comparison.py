@@ -104,7 +104,8 @@ class Comparison:
         votes = standing.votes({span: digests[span] for span in spans if span in digests}) if is_current else {}
         applied = next(reversed(digests)).last if digests else 0
         is_ready = self._is_ready() and not self._is_leaving
-        return msgspec.msgpack.encode(Report(standing.copy, applied, bool(standing.odd), is_ready, votes, standing.overruled))
+        report = Report(standing.copy, applied, bool(standing.odd), is_ready, votes, standing.overruled, standing.votes_after)
+        return msgspec.msgpack.encode(report)
 
     # -- for operators. Both block, and raise InvalidRequest --------------------------------------------------------------------
 
@@ -221,6 +222,13 @@ class Comparison:
         if standing != self._saved and (path := self._path) is not None:
             write_durably(path, msgspec.msgpack.encode(standing))
             self._saved = standing
+
+
+def odd_in(buffer_path: Path) -> str:
+    """Return why the replica of a stopped node is odd, or ""."""
+    with contextlib.suppress(OSError, ValueError, msgspec.DecodeError):
+        return msgspec.msgpack.decode((buffer_path / STANDING_FILE).read_bytes(), type=Standing).odd
+    return ""
 
 
 def _voters(topology: Topology) -> set[str]:

@@ -18,6 +18,7 @@ from coterie.node.ipc.messages import Replace, Replacement
 from coterie.node.messages import Compared, DamageSuspected, SetProblem
 from coterie.node.start import Components
 from coterie.proto import warning_kinds
+from coterie.state.messages import StoreState
 
 
 class Differences:
@@ -91,7 +92,12 @@ class Differences:
             self._when_done(run_in_thread(f"{me}/comparison", comparison.permit_replacement), partial(self._permitted, reply, restarts))
 
     def _kept(self, reply: LightFuture, kept: LightFuture) -> None:
-        reply.settle(lambda: Replacement(self._observed.me, overruled=tuple(kept.get())))
+        if kept.error is not None:
+            reply.fail(kept.error)
+            return
+        # The others get the stored state and replay the rest, which might not repeat the difference.
+        stored = self._components.replication.state.ask(StoreState(), block=False)
+        stored.on_done(lambda: reply.set(Replacement(self._observed.me, overruled=tuple(kept.get()))))
 
     def _permitted(self, reply: LightFuture, restarts: bool, permitted: LightFuture) -> None:
         if permitted.error is not None:

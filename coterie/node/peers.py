@@ -379,6 +379,8 @@ class StateFetch:
         """
         topology = self._topology()
         names = sorted(topology.grpc_addr.keys() - {self._node}, key=lambda name: (name != topology.leader_id, name))
+        if channel == STATE_TOPIC and topology.in_quorum:  # nobody compares the state of a member outside the quorum
+            names = [name for name in names if name in topology.servers]
         fetched = LightFuture()
         self._ask([topology.grpc_addr[name] for name in names], at_least, channel, fetched)
         return fetched

@@ -55,6 +55,7 @@ class Report(msgspec.Struct, frozen=True):
         applied: The last command that it has digested.
         is_ready: Whether it has caught up, is undamaged, and isn't about to replace its files.
         votes: On the spans in the question, and in its own open differences.
+        votes_after: See `Standing`.
     """
 
     copy: str
@@ -63,6 +64,7 @@ class Report(msgspec.Struct, frozen=True):
     is_ready: bool = True
     votes: Votes = {}
     overruled: tuple[str, ...] = ()
+    votes_after: int = 0
 
 
 def judged(me: str, standing: Standing, votes: Votes, reports: Mapping[str, Report], voters: Collection[str]) -> Standing:
@@ -79,9 +81,10 @@ def judged(me: str, standing: Standing, votes: Votes, reports: Mapping[str, Repo
         if standing.copy in report.overruled:
             return msgspec.structs.replace(standing, odd=f"an operator has chosen the state of {name}", overruled=())
     ballots = {name: report.votes for name, report in counted.items()}
-    outvoted = _outvoted(ballots | ({me: votes} if me in voters else {}), len(voters))
+    independent = _independent(standing, counted)
+    outvoted = _outvoted(independent | ({me: votes} if me in voters else {}), len(voters))
     # A replica that is outvoted elsewhere convicts nobody. Otherwise three differences could stop all three replicas.
-    trusted = {name: each for name, each in ballots.items() if name not in outvoted}
+    trusted = {name: each for name, each in independent.items() if name not in outvoted}
     for span, digest in standing.differences.items():
         majority = _majority(span, trusted, len(voters))
         if majority and trusted[majority[0]][span] != digest:
@@ -90,6 +93,8 @@ def judged(me: str, standing: Standing, votes: Votes, reports: Mapping[str, Repo
     found = {span: votes[span] for each in ballots.values() for span in _differing(votes, each)}
     if not reports.keys() >= set(voters) - {me}:  # a silent voter may still differ
         found |= standing.differences
+    elif found:  # the first difference tells which copies are independent
+        found |= dict(sorted(standing.differences.items())[:1])
     spans = sorted(found)
     del spans[KEPT_DIFFERENCES:-KEPT_DIFFERENCES]
     return msgspec.structs.replace(standing, differences={span: found[span] for span in spans})
@@ -99,12 +104,12 @@ def undecided(me: str, standing: Standing, reports: Mapping[str, Report], voters
     """Return the voters that differ from this replica, if nobody can tell who is odd."""
     if standing.odd:
         return []
-    ballots = {name: report.votes for name, report in _counted(standing, reports, voters).items()}
-    everybody = ballots | ({me: standing.differences} if me in voters else {})
+    counted = _counted(standing, reports, voters)
+    everybody = _independent(standing, counted) | ({me: standing.differences} if me in voters else {})
     outvoted = _outvoted(everybody, len(voters))
     trusted = {name: each for name, each in everybody.items() if name not in outvoted}
     open_spans = {span: digest for span, digest in standing.differences.items() if not _majority(span, trusted, len(voters))}
-    return sorted(name for name, each in ballots.items() if _differing(open_spans, each))
+    return sorted(name for name, each in counted.items() if _differing(open_spans, each.votes))
 
 
 def kept(standing: Standing, copy: str, reports: Mapping[str, Report]) -> Standing:
@@ -137,6 +142,15 @@ def replace_obstacle(me: str, reports: Mapping[str, Report], voters: Collection[
 
 def _counted(standing: Standing, reports: Mapping[str, Report], voters: Collection[str]) -> dict[str, Report]:
     return {name: each for name, each in reports.items() if name in voters and not each.is_odd and each.copy not in standing.overruled}
+
+
+def _independent(standing: Standing, counted: Mapping[str, Report]) -> dict[str, Votes]:
+    """Return the votes of the copies that were taken before the first open difference.
+
+    A later copy would agree with its source from then on, whether that is right or not.
+    """
+    began = min(standing.differences, default=None)
+    return {name: each.votes for name, each in counted.items() if began is None or each.votes_after < began.first}
 
 
 def _differing(ours: Votes, theirs: Votes) -> list[Span]:

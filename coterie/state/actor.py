@@ -556,6 +556,9 @@ class StateActor(Actor[StateMessage]):
         if fetched.error is not None:
             self._snapshots.error = warning_kinds.STATE_MISSING(f"{self.node} lacks the shared state: {fetched.error}")
             self._report_soon()
+        elif found is None and self._settings.needs_copy and not self._progress.applied:
+            self._snapshots.error = warning_kinds.STATE_MISSING(f"{self.node} lacks the shared state: it waits for another replica's copy")
+            self._report_soon()
         elif found is None and self._progress.error is None and not self._busy:
             first = self._progress.applied + 1
             self.core.fail(f"commands {first} to {self._missing} were removed before this node applied them, and no node has a snapshot")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import subprocess
 import time
 from collections.abc import Iterator
@@ -88,13 +89,15 @@ class Replicas:
 
 
 @pytest.fixture
-def replicas(tmp_path: Path) -> Iterator[Replicas]:
+def replicas(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Replicas]:
     gossip = {name: free_address() for name in "abc"}
 
     def node(name: str) -> Cluster:
         addresses = {each: free_address() for each in ("raft_addr", "mgmt_addr", "grpc_addr")}
         forming = {"seeds_csv": ",".join(gossip.values()), "bootstrap_expect": 3, "auto_join": True}
-        return Cluster(node_id=name, data_dir=tmp_path / name, mem_bind=gossip[name], **addresses, **forming)
+        return Cluster(
+            node_id=name, data_dir=tmp_path / name, mem_bind=gossip[name], **addresses, **forming, **getattr(request, "param", {})
+        )
 
     with contextlib.ExitStack() as stack:
         nodes = {name: stack.enter_context(node(name)) for name in gossip}
@@ -138,6 +141,27 @@ def test_the_odd_replica_stands_aside_until_the_named_command_replaces_it(
     assert [path.parent.name for path in replicas.root.glob("*/buffer.damaged-*")] == ["c"]
     replicas.assert_agree(2)
     assert DIFFERENCE.search(caplog.text), "the campaigns look for this in the logs"
+
+
+@pytest.mark.parametrize("replicas", [{"trailing_entries": 8}], indirect=True)
+def test_no_snapshot_overwrites_the_odd_replica(replicas: Replicas, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "coterie")
+    replicas.plant("c", 7)
+    replicas.increment("a")
+    eventually(lambda: ODD in replicas.warnings("c"), within=20)
+    replicas["c"].stop()
+    for number in range(100):
+        replicas["a"].map("flags").put("last", number)
+    for name in "ab":  # A stop stores the state.
+        replicas[name].stop()
+        replicas[name].start()
+        assert replicas.count(name) == 2
+    replicas["c"].start()
+    eventually(lambda: "is odd, so it keeps its files" in caplog.text, within=60)
+    assert ODD in replicas.warnings("c")
+    replicas.replace_when_safe("c")
+    replicas.wait_replaced("c", 2)
+    assert "no node has a snapshot" not in caplog.text
 
 
 def test_two_different_replicas_serve_until_the_third_decides(replicas: Replicas) -> None:

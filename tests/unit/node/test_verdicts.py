@@ -35,6 +35,20 @@ def test_a_replica_is_odd_against_the_majority() -> None:
     assert standing.odd == "it wrote other data than b and c for the commands 1 to 5"
 
 
+@pytest.mark.parametrize("first_is_known", [True, False])
+def test_a_copy_that_was_taken_during_a_difference_convicts_nobody(first_is_known: bool) -> None:
+    standing = after_rounds({FIRST: 1}, reports_of(c={FIRST: 2}))
+    reports = reports_of(c={FIRST: 2, SECOND: 4} if first_is_known else {SECOND: 4})
+    reports["b"] = Report("copy of b", votes={SECOND: 4}, votes_after=FIRST.last)
+    standing = after_rounds({FIRST: 1, SECOND: 3}, reports, standing)
+    assert (standing.odd, undecided("a", standing, reports, VOTERS)) == ("", ["b", "c"])
+
+
+def test_an_earlier_copy_votes() -> None:
+    reports = reports_of(c={SECOND: 4}) | {"b": Report("copy of b", votes={SECOND: 4}, votes_after=FIRST.last)}
+    assert after_rounds({SECOND: 3}, reports).odd
+
+
 def test_a_replica_of_the_majority_reports_nothing() -> None:
     reports = reports_of(b={FIRST: 1}, c={FIRST: 2})
     standing = after_rounds({FIRST: 1}, reports)

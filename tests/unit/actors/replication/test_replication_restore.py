@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import threading
 import time
 
 import pytest
@@ -13,9 +14,11 @@ from coterie.actors.buffer.memory_buffer import MemoryBuffer
 from coterie.actors.buffer.snapshots import dump, restore_roster
 from coterie.actors.errors import Indeterminate, InvalidRequest
 from coterie.actors.messages import Publish, ReplicationGap
-from coterie.actors.raft.messages import Committed, InstallRoster, InstallSnapshot
+from coterie.actors.raft.messages import Committed, InstallRoster, InstallSnapshot, MakeDurable
+from coterie.actors.replication.messages import StreamedBatches
 from coterie.actors.replication.state_machine import recovered
 from coterie.proto.errors import WireError
+from coterie.proto.raft_messages import NOOP, LogEntry
 from coterie.proto.record_batch import encode_batch
 from coterie.proto.roster import RosterRow, decode_document, encode_document
 from tests.support.cores.actors import actor_of
@@ -52,6 +55,23 @@ def test_failures_of_a_removed_record_do_not_count_for_the_next():
         assert n1.view().warnings == ()
         (gap,) = n1.events
         assert isinstance(gap, ReplicationGap) and (gap.first_missing, gap.last_missing) == (1, 4)
+
+
+def test_a_streamed_batch_during_an_installation_does_not_hold_back_the_stored_index():
+    arrived = threading.Event()
+
+    class Slow(io.BytesIO):
+        def read(self, size=-1):
+            assert arrived.wait(WAIT)
+            return super().read(size)
+
+    with cluster("n2", leader="") as (n2, _):
+        installed = n2.publisher.ask(InstallSnapshot(Slow(snapshot_of(9).content.getvalue()), 9, 1, b"mark"), block=False)
+        n2.publisher.ask(StreamedBatches([StoredBatch("t", 5, 1, 9, encode_batch("t", 0, [b"five"]).data)]), timeout=WAIT)
+        arrived.set()
+        assert installed.get(timeout=WAIT)
+        n2.publisher.tell(Committed([(LogEntry(10, 1, NOOP, None), None)]))
+        assert n2.publisher.ask(MakeDurable(), timeout=WAIT) == 10
 
 
 def test_publish_whose_result_is_in_a_snapshot_is_answered_at_once():
