@@ -44,7 +44,7 @@ _NAMES = {
     "coterie.actors.handler": "HandlerActor Record",
     "coterie.node.operations.key_import": "ImportResult",
     "coterie.actors.messages": (
-        "ActorStatus "
+        "ActorStatus ArchiveStatus "
         "Applied Apply BroadcastStatus CacheStatus CacheUsage ClusterStatus DeadLetter DeadLettered DeadLetters DeleteTopics ElectionEnd ElectionStart "
         "Event EventsMissed Failing JobRun JobStatus Join Joined "
         "LeaderChanged LeaderInfo Leave Left LetterPage MemberEvent MemberFailed MemberJoin MemberLeave MemberStatus Publish PublishMany Published PublishedMany "

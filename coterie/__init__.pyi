@@ -46,6 +46,7 @@ from coterie.actors.handler import Record as Record
 from coterie.actors.messages import ActorStatus as ActorStatus
 from coterie.actors.messages import Applied as Applied
 from coterie.actors.messages import Apply as Apply
+from coterie.actors.messages import ArchiveStatus as ArchiveStatus
 from coterie.actors.messages import BroadcastStatus as BroadcastStatus
 from coterie.actors.messages import CacheStatus as CacheStatus
 from coterie.actors.messages import CacheUsage as CacheUsage

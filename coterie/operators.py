@@ -277,6 +277,7 @@ class ActorOperator(_Operator):
 
         Args:
             erase: Also remove the key's letters, its replies, and errors that quote it. Wait until its rows have left the tables.
+                With an archive, the answer's `archive` says how long and in which lineages the key stays there.
             everything: Confirms a call without a key, which deletes all states and messages. No process may have the actor.
         """
         return self._run(_delete(_key(key), erase, everything))

@@ -172,6 +172,13 @@ DAMAGED: Final = Kind(
     "Restart it if the warning says so, or mend the obstacle that it names.",
 )
 REPAIRED: Final = Kind("repaired", CLUSTER, WARNING, "A node has replaced damaged files.", "Check its disk.")
+ARCHIVE_DIFFERS: Final = Kind(
+    "archive_differs",
+    WORK,  # A rolling deploy that adds the setting must not wait for the end of this warning.
+    WARNING,
+    "A replica has an archive, but the leader has none or another one. Only the leader uploads.",
+    "Give all replicas the same `archive`. During a deploy that changes the setting, wait.",
+)
 ROWS_UNPROTECTED: Final = Kind(
     "rows_unprotected",
     CLUSTER,

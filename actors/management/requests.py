@@ -347,7 +347,7 @@ def letter_document(letter: DeadLetter) -> Document:
 # -- status and Raft report ---------------------------------------------------------------------------------------------------------
 
 _types: Final = functools.cache(get_type_hints)
-_WORDS: Final = {"id": "ID", "http": "HTTP", "size": "Bytes"}
+_WORDS: Final = {"id": "ID", "http": "HTTP", "url": "URL", "size": "Bytes"}
 
 
 @functools.cache

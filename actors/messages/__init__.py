@@ -52,6 +52,7 @@ from coterie.actors.messages.requests import (
 from coterie.actors.messages.status import (
     NO_LEADER,
     ActorStatus,
+    ArchiveStatus,
     BroadcastStatus,
     CacheStatus,
     CacheUsage,
@@ -76,6 +77,7 @@ __all__ = [
     "ActorStatus",
     "Applied",
     "Apply",
+    "ArchiveStatus",
     "BroadcastStatus",
     "CacheStatus",
     "CacheUsage",

@@ -453,6 +453,7 @@ class ClusterStatus:
             that received the request. A node is missing until its first check has finished.
         warning_records: One record for each of `warnings`, and then for each of `notices`. Empty if the node that received the request is
             older than 0.9.0.
+        archive: None if the leader has no archive, or has not answered, or if a node of an older version has answered.
     """
 
     healthy: bool
@@ -486,6 +487,7 @@ class ClusterStatus:
     actors: tuple[ActorStatus, ...] | None = None
     last_checks: dict[str, float] = attrs.field(factory=dict)
     warning_records: tuple[WarningRecord, ...] = ()
+    archive: ArchiveStatus | None = None
 
 
 def warnings_of(status: ClusterStatus) -> list[StatusWarning]:

@@ -67,6 +67,7 @@ CHANGE_TIMEOUT: Final = 10.0  # seconds for one change of the quorum
 STATUS_TIMEOUT: Final = 2.0  # seconds to wait for the status of another node
 LEADERLESS: Final = 3.0  # seconds without a leader in Raft after which this node asks the leader in gossip whether it was removed
 LONG_WAIT: Final = 15.0  # seconds for which a replica waits for the same thing before it logs a warning
+ARCHIVE_WAIT: Final = 3.0  # The same for a node that only its archive keeps from founding a cluster.
 TWO_CLUSTERS: Final = "two clusters"  # the subject of the warning about a second cluster
 
 
@@ -241,6 +242,19 @@ def wanted_voters(available: int, most: int) -> int:
     """
     possible = min(most, available)
     return possible - (1 - possible % 2)
+
+
+def report_founding(config: Config, log: Any) -> None:
+    """Log that this node founds a cluster, which may hide the loss of a disk.
+
+    Only `hosts` founds one without being told to. That is a warning, because a service that has not configured logging keeps no lower level.
+    """
+    if config.data_dir and not config.archive and not config.development:
+        (log.warning if config.hosts else log.info)(
+            "this node founds a new, empty cluster in %s; if you expected data there, stop it, and check its disk or restore a backup. "
+            "With COTERIE_ARCHIVE, a lost disk takes only a second of writes",
+            config.data_dir,
+        )
 
 
 class QuorumComponents(Protocol):
@@ -512,10 +526,13 @@ class QuorumManager:
             decision = founding.decide((*membership.members, *membership.unheard), _unanswered(membership), self._directory[:8])
         # A node that knows of a cluster only joins, and so never waits for the archive.
         joins = not decision.servers and (decision.saw or cluster_ids(membership.members))
+        patience = LONG_WAIT if isinstance(founding, ReplicaFounding) else math.inf
         if not joins and (obstacle := self._components.founding_obstacle()):
+            patience = ARCHIVE_WAIT if decision.servers else patience
             decision = attrs.evolve(decision, servers=(), note=obstacle)
-        if decision.note != self._notes.get("founding"):
-            self._warn_at = now + (LONG_WAIT if isinstance(founding, ReplicaFounding) else math.inf)
+        is_news = decision.note != self._notes.get("founding", "")
+        if is_news or not decision.note:
+            self._warn_at = now + patience
         elif now >= self._warn_at:
             self._warn_at = math.inf
             self._log.warning("%s", decision.note)
@@ -527,9 +544,10 @@ class QuorumManager:
             self._components.raft.send(FoundingAgreed())
         if decision.servers:
             self._log.info("forming the cluster with %s", ", ".join(name for name, _ in decision.servers))
+            report_founding(self._config, self._log)
             self._components.raft.send(Bootstrap(decision.servers))
-        if self.meta() != before:
-            self._changed()  # publishes the promise in gossip, where the other nodes wait for it
+        if self.meta() != before or (is_news and self._config.archive):
+            self._changed()  # publishes the promise in gossip, where the other nodes wait for it, and the note in errors
 
     def _is_second_cluster(self, raft: RaftView) -> bool:
         """Return whether this node formed a cluster alone while gossip shows another.

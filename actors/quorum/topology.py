@@ -40,12 +40,13 @@ META_PROMISES = "promises"  # number of times that META_FOUNDER of this member h
 META_GROUP = "group"  # with `hosts`: a digest of the nodes with which this member would found a cluster, "" if it is not sure
 META_SAW = "saw"  # with `hosts`: a cluster that this member knows of, although it has no log
 META_CUT_OFF = "cut_off"  # the term whose leader this member can't reach over gRPC
+META_ARCHIVE = "archive"  # a digest of the setting `archive`; missing without one
 NO_CLUSTER = "new"
 SOME_CLUSTER = "?"
 # Metadata that the roster does not contain.
 TRANSIENT = frozenset(
     {META_UNFIT, META_READS, META_LEADS, META_DIRECTORY, META_CLUSTER, META_WANTS, META_EXPECT, META_FOUNDER, META_PROMISES, META_CUT_OFF}
-    | {META_GROUP, META_SAW, META_CACHE, META_DAMAGED, META_PACE, META_STOPPING}
+    | {META_GROUP, META_SAW, META_CACHE, META_DAMAGED, META_PACE, META_STOPPING, META_ARCHIVE}
 )
 LIVE = ("alive", "suspect")
 DETECTION = 4  # heartbeat timeouts: one until a leader steps down, two until its followers forget it, and a margin

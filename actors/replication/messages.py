@@ -275,6 +275,7 @@ class Topology:
             Raft address.
         makes: For each member in gossip that has not left: True if it runs coterie, False if it runs go-cluster.
         servers: The ids of all servers in the Raft configuration.
+        founding: Why this node, which has an archive, founds no cluster yet. Otherwise "".
     """
 
     term: int = 0
@@ -298,6 +299,7 @@ class Topology:
     without_cache: frozenset[str] = frozenset()
     joining: bool = False
     detection_time: float = 0.0  # seconds for which `has_quorum` may outlast the quorum
+    founding: str = attrs.field(default="", kw_only=True)
 
     def lacking(self, form: int) -> frozenset[str]:
         """Return the members whose version can't read a format of the log, from 5 on.
@@ -338,6 +340,8 @@ class Topology:
         """The end of an error message if this node knows no quorum, otherwise ""."""
         if self.servers:
             return ""
+        if self.founding:
+            return f" ({self.founding})"
         return (
             ", because this node is in no quorum: start the first node with bootstrap=True, or join this one to a cluster (coterie join). "
             "With hosts or bootstrap_expect, or if the cluster has run before, start the other nodes instead, and follow `coterie status`"

@@ -260,6 +260,17 @@ def _read_state(path: str) -> tuple[str, bytes]:
     return field, state
 
 
+def _note_archived_key(archive: Document) -> None:
+    """Say how long the archive keeps an erased key."""
+    url, lineages = shlex.quote(archive["url"]), archive["otherLineages"]
+    days = archive["keepSeconds"] / 86400
+    print_note(f"the archive keeps the key for {days:.3g} day{'' if days == 1 else 's'} (archive_keep), plus up to a day")
+    if lineages is None:
+        print_note(f"other lineages keep it until you delete them; `coterie archive list {url}` shows whether there are any")
+    elif lineages:
+        print_note(f"other lineages keep it until you delete them with `coterie archive delete {url} LINEAGE`: {', '.join(lineages)}")
+
+
 @actors.command("delete", epilog=examples("actors delete", "old_billing", "cart --key ada"))
 @NAME
 @KEY
@@ -296,6 +307,8 @@ def delete_actor(
             print_note(f"other actors still need data of the key ({counts}); erase it again when those have ended")
         if answer.get("unsearched"):
             print_note("other actors may keep data of the key; erase it again when all nodes run 0.11.0 or later")
+        if archive := answer.get("archive"):
+            _note_archived_key(archive)
         return
     asks = not yes and sys.stdin is not None and sys.stdin.isatty()
     try:

@@ -8,6 +8,7 @@ If a table is too wide for the terminal, a narrower layout replaces it. An addre
 
 from __future__ import annotations
 
+import shlex
 from datetime import timedelta
 
 from rich.console import Console, Group, RenderableType
@@ -65,6 +66,8 @@ def status_view(document: Document) -> RenderableType:
         parts.append(_stores_line(stores))
     if checks := document.get("LastChecks"):
         parts.append(Text("files last checked: " + ", ".join(f"{node} at {format_time(moment)}" for node, moment in checks.items())))
+    if archive := document.get("Archive"):
+        parts += _archive_lines(archive)
     # A seed that is alive again still has the error of the last attempt to reach it, so don't show that error.
     live = {member.get("Addr") for member in document.get("Members") or () if member.get("State", "alive") == "alive"}
     seeds = document.get("Seeds") or {}
@@ -74,6 +77,15 @@ def status_view(document: Document) -> RenderableType:
         counts = ", ".join(f"{count} of {topic}" for topic, count in letters.items())
         parts.append(Text(f"dead letters: {counts}; see {program()} dead-letters", "yellow"))
     return Group(*parts, *_warnings(document))
+
+
+def _archive_lines(archive: Document) -> list[Text]:
+    why = archive["Why"]
+    lines = [Text(f"archive: {archive['Behind']:,.0f} s behind" + (f"; {named(why)}" if why else ""), "yellow" if why else "")]
+    if lineages := archive["OtherLineages"]:
+        command = f"{program()} archive delete {shlex.quote(archive['URL'])} LINEAGE"
+        lines.append(Text(f"other lineages in the archive: {', '.join(lineages)}; each stays until you run {command}"))
+    return lines
 
 
 def members_view(document: Document) -> RenderableType:

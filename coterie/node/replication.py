@@ -49,6 +49,7 @@ from coterie.node.delivery.cluster_wide import ClusterLinks
 from coterie.node.delivery.handover import AskCopies
 from coterie.node.delivery.letter_service import DeadLetterService, LetterMessage
 from coterie.node.maintenance.backup_header import BackupPositions, newest_write
+from coterie.node.operations.actor_routes import Archive
 from coterie.node.operations.operator_service import OperatorService
 from coterie.proto.command import COMMANDS_TOPIC, STATE_TOPIC
 from coterie.proto.status_warnings import StatusWarning
@@ -143,6 +144,7 @@ class Replication:
         any_lacks_room: Returns whether the buffer or the Raft log lacks room.
         refusal: See `ChannelPorts`.
         rule_failed, query_failed: See `state.ports.Ports`.
+        archive: See `OperatorService`.
     """
 
     publisher: Ref[PublisherMessage]
@@ -172,6 +174,7 @@ class Replication:
         digests: Digests | None = None,
         is_odd: Callable[[], bool] = lambda: False,
         needs_copy: bool = False,
+        archive: Archive | None = None,
         metrics: ReplicationMetrics | None = None,
         on_crash: Callable[[Crash], None] | None = None,
     ) -> None:
@@ -185,6 +188,7 @@ class Replication:
         self._digests = digests or Digests()
         self._is_odd = is_odd
         self._needs_copy = needs_copy
+        self._archive = archive
         self._state_position = 0
         self._actors: dict[str, Ref[Any]] = {}  # {concern: actor}, in the order in which the actors stop
         self._started = threading.Event()  # an actor may call for another one that starts later, and must wait for it
@@ -292,7 +296,7 @@ class Replication:
         self.dead_letters = DeadLetterService.start(
             node, buffer, delivery.dead_letter_topic, self._publish, self._ask_state, self._on_crash
         )
-        self.operators = OperatorService.start(node, delivery.dead_letter_topic, self._ask_state, self._on_crash)
+        self.operators = OperatorService.start(node, delivery.dead_letter_topic, self._ask_state, self._on_crash, self._archive)
         self.reads = Reads.start(
             node,
             self.read_from,

@@ -41,8 +41,9 @@ from coterie.actors.management.standard_services import HealthBoard
 from coterie.actors.membership.actor import MembershipActor, MembershipMessage
 from coterie.actors.membership.discovery import configured_discovery, has_seeds
 from coterie.actors.membership.messages import GetMembership, LeaveGossip, MembershipEvent, MembershipView
-from coterie.actors.messages import Condition, Here, Read, Subscribe, TransferLeadership
+from coterie.actors.messages import Condition, Here, Read, Status, Subscribe, TransferLeadership
 from coterie.actors.quorum.identities import QuorumFile
+from coterie.actors.quorum.manager import report_founding
 from coterie.actors.quorum.topology import SOME_CLUSTER, members_by_host, own_meta
 from coterie.actors.raft.actor import RaftActor
 from coterie.actors.raft.lmdb_log import LmdbLog
@@ -74,6 +75,7 @@ from coterie.node.maintenance.routine_check import RoutineCheck
 from coterie.node.maintenance.stores import BACKLOG, REPLACE, leave_second_cluster, note_crash, note_damage, read_entries, set_mark
 from coterie.node.messages import DamageFound, DamageSuspected, LeaderReported, MembershipChanged, QuorumFileFailed, RaftChanged, SetProblem
 from coterie.node.metrics.metrics import Metrics
+from coterie.node.operations.actor_routes import Archive
 from coterie.node.operations.http_paths import feature_paths
 from coterie.node.peers import Peers
 from coterie.node.reference import ClusterRef
@@ -423,6 +425,7 @@ class Components:
         if finish_installation(log, buffer.mark()):
             self._log.warning("finished the installation of a snapshot that was interrupted when the node last stopped")
         check_start(log, buffer.applied)
+        ask_status = partial(self._supervisor.ask, Status(), block=False)
         self.replication = Replication(
             config.node_id,
             buffer,
@@ -438,6 +441,7 @@ class Components:
             digests=self.comparison.digests,
             is_odd=lambda: bool(self.comparison.odd),
             needs_copy=bool(self.stores) and (self.stores["buffer"].path / REPLACED_FILE).exists(),
+            archive=Archive(config.archive, config.archive_keep, ask_status) if config.archive else None,
             metrics=self.metrics,
             on_crash=self.on_crash,
         )
@@ -450,6 +454,10 @@ class Components:
             trailing_age=config.trailing_age,
             store_timeout=config.store_timeout,
         )
+        # In the other cases, `QuorumManager` decides.
+        bootstraps = config.bootstrap and not (self.quorum_file.now.cluster or has_seeds(config) or config.archive)
+        if bootstraps and not log.last_index and not log.hard_state().term:
+            report_founding(config, self._log)
         self.raft = self._start(
             RaftActor,
             config.node_id,
@@ -457,8 +465,7 @@ class Components:
             log,
             settings,
             applied=self.replication.applied[0],
-            # Otherwise `QuorumManager` decides.
-            bootstrap=config.bootstrap and not (self.quorum_file.now.cluster or has_seeds(config) or config.archive),
+            bootstrap=bootstraps,
             snapshots=self.data_path,
             wait_for_sink=True,
             tls=self.tls,

@@ -33,6 +33,7 @@ from coterie.mesh.broadcasts.actor import GetBroadcasts
 from coterie.mesh.cache.actor import GetCacheStatus
 from coterie.node import clocks
 from coterie.node.actor_reports import ActorReporter
+from coterie.node.archive.reports import mismatch_warnings
 from coterie.node.events import stopped_quorum
 from coterie.node.fitness import SICKNESSES, Cause, sick_members
 from coterie.node.leader_probe import LeaderProbe, cut_off_members
@@ -533,6 +534,7 @@ class StatusReporter:
             *self._disks.values(),
             *self._recent_warnings(now),
             *self._components.own_warnings(),
+            *mismatch_warnings(self._components.config.archive, self._observed),
         )
 
     def _for_leader(self, replication: ReplicationView) -> list[StatusWarning]:
@@ -604,7 +606,7 @@ class StatusReporter:
             warnings = (*own, *reported, *tasks.warnings, *actors.warnings)
             queues = tuple(sorted(tasks.queues, key=lambda queue: queue.name))
             status = attrs.evolve(status, cache=views.get(_CACHE), broadcasts=views.get(_BROADCASTS, ()), stores=tasks.stores)
-            status = self._with_last_check(status)
+            status = attrs.evolve(self._with_last_check(status), archive=components.archiver and components.archiver.status())
             reply.set(with_warnings(attrs.evolve(status, commits=commits, syncs=syncs, tasks=queues, actors=actors.actors), warnings))
 
         self._collect(asks, answer)

@@ -68,6 +68,7 @@ from coterie.actors.tracing import TRACING, Traced, TracedPublisher
 from coterie.mesh.broadcasts.messages import LIVE_REQUESTS
 from coterie.mesh.cache.actor import AwaitTakeover, Offered
 from coterie.mesh.cache.messages import CacheChange, CacheRead
+from coterie.node.archive.reports import archive_meta
 from coterie.node.backups import Backup
 from coterie.node.call_back import CallBacks
 from coterie.node.catch_up import CatchUp
@@ -650,6 +651,8 @@ class Supervisor(Actor[SupervisorMessage]):
         if observed.membership == MembershipView():
             return
         before, now = observed.topology, observed.latest_topology()
+        if self.config.archive:
+            now = attrs.evolve(now, founding=str(self._notes.get("founding", "")))
         self._metrics.topology_changed(now)
         observed.topology = now
         self._catch_up.topology_changed()
@@ -690,7 +693,7 @@ class Supervisor(Actor[SupervisorMessage]):
     def _update_meta(self, leads: bool) -> None:
         """Publish this node's metadata in gossip, if it has changed."""
         meta = own_meta(self._components.addresses, self._observed.raft.term if leads else None) | self._quorum.meta()
-        meta |= self._status.probe.meta() | self._components.fitness.meta()
+        meta |= self._status.probe.meta() | self._components.fitness.meta() | archive_meta(self.config.archive)
         if meta != self._meta:
             self._meta = meta
             self._components.membership.send(SetMeta(meta))

@@ -201,10 +201,12 @@ groups:
           runbook: docs/reference/monitoring.md#coteriesnapshotfailed
 
       # Compares the latest backup with the time of a scrape 26 hours ago. The range also finds a backup from before a restart.
+      # A cluster that uploads to an archive needs no backups.
       - alert: CoterieBackupTooOld
         expr: >-
           max by (job) (max_over_time(coterie_backup_timestamp_seconds[26h]))
           < min by (job) (timestamp(coterie_build_info offset 26h))
+          unless on (job) coterie_archive_behind_seconds
         for: 5m
         labels:
           severity: warning
@@ -212,6 +214,27 @@ groups:
           summary: "Cluster {{ $labels.job }} has had no backup for 26 hours"
           description: "No node of {{ $labels.job }} has sent a complete backup within 26 hours. Backups of stopped nodes don't count."
           runbook: docs/reference/monitoring.md#coteriebackuptooold
+
+      # A new leader counts from its election. The range keeps the alert through elections and restarts.
+      - alert: CoterieArchiveBehind
+        expr: max by (job) (max_over_time(coterie_archive_behind_seconds[2m])) > 30
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The archive of {{ $labels.job }} is {{ $value | humanizeDuration }} behind"
+          description: "A restore would lack the writes of that time. `coterie status` says why the archive doesn't catch up."
+          runbook: docs/reference/monitoring.md#coteriearchivebehind
+
+      - alert: CoterieArchiveStopped
+        expr: max by (job) (coterie_archive_configured) == 1 unless on (job) coterie_archive_behind_seconds
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "No node of {{ $labels.job }} uploads to the archive"
+          description: "Replicas have the setting `archive`, but the leader lacks it, or there is no leader."
+          runbook: docs/reference/monitoring.md#coteriearchivestopped
 
   - name: coterie-disk
     rules:

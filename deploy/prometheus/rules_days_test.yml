@@ -16,6 +16,15 @@ tests:
         values: "1x1000"
       - series: 'coterie_backup_timestamp_seconds{job="orders",instance="n1:17946"}'
         values: "0x12 3600x288 90000x12 0x700"
+      # This cluster has an archive instead of backups.
+      - series: 'coterie_build_info{job="archived",instance="n1:17946",version="0.11.0",python="3.12.1"}'
+        values: "1x1000"
+      - series: 'up{job="archived",instance="n1:17946"}'
+        values: "1x1000"
+      - series: 'coterie_backup_timestamp_seconds{job="archived",instance="n1:17946"}'
+        values: "0x1000"
+      - series: 'coterie_archive_behind_seconds{job="archived",instance="n1:17946"}'
+        values: "1x1000"
     promql_expr_test:
       - expr: sum by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 25h

@@ -1738,3 +1738,42 @@ tests:
             value: 1
           - labels: '{alertname="CoterieNamedActorKeysHung", name="device"}'
             value: 1
+
+  - name: one bucket fails through an election, one fails briefly, one leader lacks the setting, and one cluster has no archive
+    interval: 15s
+    input_series:
+      - series: 'coterie_archive_configured{job="outage", instance="n1:17946"}'
+        values: "1x99"
+      - series: 'coterie_archive_behind_seconds{job="outage", instance="n1:17946"}'
+        values: "0+15x15 stale"
+      - series: 'coterie_archive_behind_seconds{job="outage", instance="n2:17946"}'
+        values: "_x17 0+15x40 1x42"
+      - series: 'coterie_archive_configured{job="brief", instance="n1:17946"}'
+        values: "1x99"
+      - series: 'coterie_archive_behind_seconds{job="brief", instance="n1:17946"}'
+        values: "1x12 15+15x7 1x79"
+      - series: 'coterie_archive_configured{job="half", instance="n1:17946"}'
+        values: "0x99"
+      - series: 'coterie_archive_configured{job="half", instance="n2:17946"}'
+        values: "1x99"
+      - series: 'coterie_archive_behind_seconds{job="half", instance="n2:17946"}'
+        values: "_x60 1x39"
+      - series: 'coterie_archive_configured{job="none", instance="n1:17946"}'
+        values: "0x99"
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing", alertname=~"CoterieArchive.*"})
+        eval_time: 4m
+        exp_samples: []
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing", alertname=~"CoterieArchive.*"})
+        eval_time: 7m
+        exp_samples:
+          - labels: '{alertname="CoterieArchiveBehind", job="outage"}'
+            value: 1
+          - labels: '{alertname="CoterieArchiveStopped", job="half"}'
+            value: 1
+      - expr: count_over_time(ALERTS{alertstate="firing", alertname=~"CoterieArchive.*", job=~"brief|none"}[20m])
+        eval_time: 20m
+        exp_samples: []
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing", alertname=~"CoterieArchive.*"})
+        eval_time: 20m
+        exp_samples: []

@@ -11,7 +11,7 @@ from typing import Any
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from coterie.actors.messages import ActorStatus, JobStatus, StoreStatus, TaskQueueStatus
+from coterie.actors.messages import ActorStatus, ArchiveStatus, JobStatus, StoreStatus, TaskQueueStatus
 from coterie.actors.raft.messages import RaftView, ServerView
 from coterie.actors.runtime import LightFuture
 from coterie.node.metrics.metrics import Metrics
@@ -65,6 +65,8 @@ OURS: dict[str, Shape] = {
     "coterie_buffer_commit_seconds": ("histogram", ()),
     "coterie_buffer_batches_total": ("counter", ()),
     "coterie_backup_timestamp_seconds": ("gauge", ()),
+    "coterie_archive_configured": ("gauge", ()),
+    "coterie_archive_behind_seconds": ("gauge", ()),
     "coterie_snapshot_failures_total": ("counter", ("purpose",)),
     "coterie_storage_map_bytes": ("gauge", ("store",)),
     "coterie_storage_used_bytes": ("gauge", ("store",)),
@@ -242,6 +244,7 @@ def full() -> Metrics:
     metrics.storage("raft", 2, 1)
     metrics.disk("raft", 2, 1)
     metrics.last_check.labels("raft").set(1.8e9)
+    metrics.archive.show(True, ArchiveStatus("file:///mnt/backups/shop", behind=1.0))
     metrics.free_space("raft", 2, 1)
     metrics.stalled.labels("raft").set(0.0)
     metrics.certificates.labels("node").set(1.0)
@@ -264,6 +267,7 @@ RARE = {
     *(name for name in OURS if name.startswith("coterie_named_actor_")),  # see test_operating_actors.py
     "coterie_named_actor_call_seconds_bucket",
     "coterie_actor_restarts_total",
+    "coterie_archive_behind_seconds",  # only on a leader with an archive
     "coterie_clock_offset_seconds",  # only on a leader, after its first comparison; test_warnings.py checks its value
     "coterie_dead_letters_total",
     "coterie_dropped_total",

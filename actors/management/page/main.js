@@ -162,6 +162,7 @@ async function refresh() {
   showJobs(status)
   showStores(status.Stores || [])
   showCache(status.Cache)
+  showArchive(status.Archive)
   showBroadcasts(status.Broadcasts || [])
   $("locks-part").className = status.LeaderID ? "" : "old"
   if (status.LeaderID) get("locks").then(text => showLocks(JSON.parse(text).locks), () => {})  // without a quorum, the answer takes long

@@ -423,6 +423,13 @@ function showCache(cache) {  // only once it is in use, or off; older nodes have
   update($("cache"), make("p", null, `${memory(cache.Used)} of ${memory(cache.Limit)} in use. ${counts}`), shown.length ? content : null, rest(cache.Caches.length - shown.length, "coterie cache"))
 }
 
+function showArchive(archive) {
+  $("archive-part").hidden = !archive
+  if (!archive) return
+  const others = archive.OtherLineages.length ? ` Other lineages, which stay until you delete them: ${list(archive.OtherLineages)}.` : null
+  update($("archive"), code(archive.URL), ` is ${ago(archive.Behind)} behind`, archive.Why ? [": ", make("span.warn", null, archive.Why)] : null, ".", others)
+}
+
 function showBroadcasts(nodes) {  // only once they are in use
   $("broadcasts-part").hidden = !nodes.length
   const content = make("table", {"aria-labelledby": "h-broadcasts"})

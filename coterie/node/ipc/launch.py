@@ -47,8 +47,9 @@ LOCAL: Final = frozenset(
     | {"trace_keys", *WORKER_DEFAULTS}
 )
 _DEFAULTS: Final = {field.name: field.default for field in attrs.fields(Config)}  # other values are explicit anyway
-# `ps e` would show the secret. The others would be read again, even where a keyword or a flag has replaced an invalid one.
-_WITHHELD: Final = frozenset(f"COTERIE_{name.upper()}" for name in ("secret", *WORKER_DEFAULTS))
+# `ps e` would show the secret and the archive's key.
+# The others would be read again, even where a keyword or a flag has replaced an invalid one.
+_WITHHELD: Final = frozenset(f"COTERIE_{name.upper()}" for name in ("secret", "archive_key", *WORKER_DEFAULTS))
 _PATHS: Final = ("data_dir", "repl_buffer_dir", "file_path", "tls_ca", "tls_cert", "tls_key", "auth_file", "secret_file", "token_file")
 
 # `ps` shows this code, so the node's name comes first. `main` answers on standard output.

@@ -32,7 +32,7 @@ class Hello:
 
     version: str
     pid: int
-    settings: dict[str, Any]
+    settings: dict[str, Any] = attrs.field(repr=False)  # They include the secret and the keys.
     log_level: int
     process: str = ""
     falls_back: bool = False
@@ -63,7 +63,7 @@ class Welcome:
     addresses: dict[str, str]
     persistent: bool
     differing: tuple[str, ...] = ()
-    settings: dict[str, Any] | None = None
+    settings: dict[str, Any] | None = attrs.field(default=None, repr=False)
     problem: str = ""
     has_cache: bool = False
     has_classes: bool = False

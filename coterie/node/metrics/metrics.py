@@ -19,6 +19,7 @@ from coterie.actors.membership.messages import MembershipView
 from coterie.actors.messages import Durations
 from coterie.actors.raft.messages import DiskTimes, RaftView
 from coterie.actors.replication.messages import ReplicationView
+from coterie.node.metrics.archive import ArchiveMetrics
 from coterie.node.metrics.broadcasts import BroadcastMetrics
 from coterie.node.metrics.cache import CacheMetrics
 from coterie.node.metrics.inboxes import Inboxes
@@ -84,6 +85,8 @@ class Metrics(ReplicationSeries):
         self.registry.register(self.cache)
         self.broadcasts = BroadcastMetrics()
         self.registry.register(self.broadcasts)
+        self.archive = ArchiveMetrics()
+        self.registry.register(self.archive)
         ProcessCollector(registry=self.registry)
 
     def text(self) -> bytes:

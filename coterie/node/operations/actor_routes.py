@@ -10,15 +10,15 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
-from typing import Final, Literal, TypeVar
+from typing import Final, Literal, NamedTuple, TypeVar
 
 import msgspec
 
-from coterie.actors.errors import Indeterminate, InvalidRequest, Overloaded, PayloadTooLarge
+from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, Overloaded, PayloadTooLarge
 from coterie.actors.management.field_names import named
 from coterie.actors.management.requests import Document, Operation, letter_document, optional, parse_object
 from coterie.actors.management.shown_letters import MAX_LETTERS, MAX_SEQ
-from coterie.actors.messages import Applied
+from coterie.actors.messages import Applied, ArchiveStatus
 from coterie.actors.messages.requests import Operate
 from coterie.actors.replication.publish_checks import check_name, check_timeout
 from coterie.actors.runtime import LightFuture
@@ -73,6 +73,19 @@ WAIT_ROW: Final = re.compile(r"([0-9a-f]{2}){0,64}")  # see `OpenWait.row`
 Search = TypeVar("Search", CancelMessage, SignalMessage)
 
 
+class Archive(NamedTuple):
+    """This node's archive, which outlasts an erasure.
+
+    Attributes:
+        url, keep: The settings `archive` and `archive_keep`.
+        ask_status: Asks for the `ClusterStatus`, since only the leader knows the lineages.
+    """
+
+    url: str
+    keep: float
+    ask_status: Callable[[], LightFuture]
+
+
 class Node:
     """The node, as one request uses it.
 
@@ -80,8 +93,11 @@ class Node:
         first: The first command that the request has sent, for its audit line.
     """
 
-    def __init__(self, letter_topic: str, ask: Callable[[StateCommand | StateRead], LightFuture], timeout: float | None) -> None:
+    def __init__(
+        self, letter_topic: str, ask: Callable[[StateCommand | StateRead], LightFuture], timeout: float | None, archive: Archive | None
+    ) -> None:
         self.letter_topic = letter_topic
+        self.archive = archive
         self._ask = ask
         self._timeout = timeout
         self.first: StateCommand | None = None
@@ -113,12 +129,18 @@ class Node:
         return found
 
 
-def operate(node_id: str, letter_topic: str, ask: Callable[[StateCommand | StateRead], LightFuture], message: Operate) -> Procedure[bytes]:
+def operate(
+    node_id: str,
+    letter_topic: str,
+    ask: Callable[[StateCommand | StateRead], LightFuture],
+    message: Operate,
+    archive: Archive | None = None,
+) -> Procedure[bytes]:
     """Carry out a request, and log it if it may have changed something."""
     route = (READS | CHANGES).get(message.route) if isinstance(message.route, str) else None
     if route is None or not isinstance(message.fields, bytes):
         raise InvalidRequest(f"this node has no route {message.route!r:.80} with such fields; upgrade the nodes before their clients")
-    node = Node(letter_topic, ask, None if message.timeout is None else check_timeout(message.timeout, 0.0))
+    node = Node(letter_topic, ask, None if message.timeout is None else check_timeout(message.timeout, 0.0), archive)
     try:
         answer = yield from route(node, parse_object(message.fields))
     except Exception as error:
@@ -307,7 +329,22 @@ def _erase_key(node: Node, name: str, key: str) -> Procedure[Document]:
     letters = yield from _all_steps(node, ChangeLetters(name, "erase", MAX_SEQ, key=key, most=DISCARD_STEP))
     yield from _all_steps(node, EraseTraces(name, key, letters=node.letter_topic))
     head = decode_key((yield node.read(StateRead("key", pack((name, key, False)))))).head
-    return deleted | {"letters": letters, "waiting": 0 if head is None else head.waiting}
+    answer = deleted | {"letters": letters, "waiting": 0 if head is None else head.waiting}
+    if node.archive is not None:
+        answer["archive"] = yield from _kept_in_archive(node.archive)
+    return answer
+
+
+def _kept_in_archive(archive: Archive) -> Procedure[Document]:
+    """Describe where an erased key stays. `otherLineages` is None if unknown."""
+    try:
+        status: ArchiveStatus | None = (yield archive.ask_status()).archive
+    except CoterieError:  # The key is erased all the same.
+        status = None
+    lineages = None
+    if status is not None and status.lineage and status.url.rstrip("/") == archive.url.rstrip("/"):
+        lineages = list(status.other_lineages)
+    return {"url": archive.url, "keepSeconds": archive.keep, "otherLineages": lineages}
 
 
 def _erase_mentions(node: Node, command: EraseMentions, is_stepwise: bool) -> Procedure[Document]:

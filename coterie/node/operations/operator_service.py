@@ -12,7 +12,7 @@ from coterie.actors.errors import Indeterminate
 from coterie.actors.messages.requests import Operate
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture
 from coterie.actors.runtime.procedures import Procedures
-from coterie.node.operations.actor_routes import operate
+from coterie.node.operations.actor_routes import Archive, operate
 from coterie.state.messages import StateCommand, StateRead
 
 
@@ -22,6 +22,7 @@ class OperatorService(Actor[Operate]):
     Args:
         letter_topic: The dead-letter topic.
         state: Sends a request to the shared state.
+        archive: None if this node has none.
     """
 
     concern: ClassVar[str] = "operators"
@@ -32,14 +33,16 @@ class OperatorService(Actor[Operate]):
         letter_topic: str,
         state: Callable[[StateCommand | StateRead], LightFuture],
         on_crash: Callable[[Crash], None] | None = None,
+        archive: Archive | None = None,
     ) -> None:
         super().__init__(node, on_crash)
         self._letter_topic = letter_topic
         self._state = state
+        self._archive = archive
         self._procedures = Procedures(self.when_done)
 
     def on_receive(self, message: Operate) -> object:
-        self._procedures.start(operate(self.node, self._letter_topic, self._state, message), self.reply_to or LightFuture())
+        self._procedures.start(operate(self.node, self._letter_topic, self._state, message, self._archive), self.reply_to or LightFuture())
         return LATER
 
     def flush(self) -> None:

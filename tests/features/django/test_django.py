@@ -235,7 +235,7 @@ SPAWN = "import multiprocessing; multiprocessing.set_start_method('spawn'); "
     ids=["manage", "parallel", "spawn", "pytest", "xdist"],
 )
 def test_each_test_gets_an_empty_cluster_in_memory(project: Project, production, command: tuple[str, ...], summary: str) -> None:
-    assert summary in project.run(*command, **production, COTERIE_WORKER="false")
+    assert summary in project.run(*command, **production, COTERIE_WORKER="false", COTERIE_ARCHIVE="file:///missing")
     assert not (project.directory / ".coterie").exists()
     assert {label for label, _ in project.ran()} == {"in a test"}
 

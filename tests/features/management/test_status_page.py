@@ -221,6 +221,20 @@ def test_the_page_shows_stores(browser: Browser) -> None:
         assert "<i>exports</i>" in browser.text("#stores")
 
 
+@pytest.mark.long
+@in_a_browser
+def test_the_page_shows_the_archive(browser: Browser, tmp_path: Path) -> None:
+    archive = tmp_path / "archive"
+    archive.mkdir()
+    with LocalCluster(1, directory=tmp_path / "nodes", archive=archive.as_uri()) as cluster:
+        (archive / "20260101T000000Z-00000000-000000").mkdir()
+        browser.open(f"http://{cluster['n1'].ref.addresses()['http']}/")
+        browser.wait_for("which stay until you delete them: 20260101T000000Z-00000000-000000.", "#archive")
+        archive.rename(tmp_path / "unmounted")
+        cluster["n1"].publish("orders", b"1")
+        browser.wait_for(f"behind: {archive.as_uri()}: there is no such directory", "#archive")
+
+
 class Shop:
     """Fails on one record, but only on the node that was started first."""
 

@@ -134,7 +134,7 @@ class Watched:
 
     orders: three voters under load.
     small: one voter with a small map and a disk of its own, and a member outside the quorum.
-    tls: one node whose certificate expires tomorrow.
+    tls: one node with an archive, whose certificate expires tomorrow.
     rare: a node that exports every rare metric.
     mixed: two clusters under one job.
     moved: targets from a file.
@@ -153,6 +153,9 @@ class Watched:
         self.alone.config["data_dir"] = str(self.disk.path / "data")
         self.member = self.small.add("m2", retain_total_bytes=1 << 20, repl_buffer_dir=str(directory / "small/little/buffer"))
         self.member.machine = mounts.prefix
+        self.archive = directory / "archive"
+        self.archive.mkdir()
+        self.member.config["archive"] = self.archive.as_uri()  # Its leader has none.
         Tmpfs(mounts, directory / "small/little", "24m")
         certs = directory / "certs"
         certs.mkdir()
@@ -163,6 +166,7 @@ class Watched:
             authority.issue(name, begins=begins, ends=ends).write(certs / f"{name}.pem", certs / f"{name}-key.pem")
         keys = {"tls_ca": certs / "ca.pem", "tls_cert": certs / "n1.pem", "tls_key": certs / "n1-key.pem"}
         self.secured = ProcessCluster(directory / "tls", 1, tls_enable=True, **{name: str(path) for name, path in keys.items()}).nodes[0]
+        self.secured.config["archive"] = self.archive.as_uri()
         self.targets = directory / "targets.json"
         self.settings = ALONE | {"data_dir": directory / "service", "mgmt_addr": free_address(), "backlog_size": 320 << 20}
         self.worker = Cluster(**self.settings)
@@ -335,6 +339,21 @@ def test_alerts_for_a_single_voter_and_grouped_topics_and_a_missing_backup(watch
 @fires("tls", "CoterieCertificateExpires", "CoterieCertificateExpiresSoon")
 def test_alerts_for_a_certificate_that_expires_tomorrow(watched: Watched) -> Iterator[None]:
     yield
+
+
+@fires("tls", "CoterieArchiveBehind")
+def test_alert_for_an_archive_whose_disk_is_gone(watched: Watched) -> Iterator[None]:
+    unmounted = watched.archive.rename(watched.directory / "unmounted")
+    watched.secured.ask("publish", topic="t", data="x")
+    yield
+    unmounted.rename(watched.archive)
+    watched.prometheus.wait_quiet("tls", "CoterieArchiveBehind")
+
+
+@fires("small", "CoterieArchiveStopped")
+def test_alert_for_a_leader_without_the_archive(watched: Watched) -> Iterator[None]:
+    yield
+    assert "CoterieArchiveStopped" not in watched.prometheus.firing("tls")
 
 
 @fires("mixed", "CoterieTwoLeaders")

@@ -21,7 +21,7 @@ from coterie.proto.warning_kinds import KINDS
 from coterie.transport.tokens import Role
 
 WELL = ClusterStatus(True, 1, "n1", "", ())
-ABOUT_WORK = ("task", "backlog_", "job_", "maps_", "store_", "limit_", "actor_", "more_of_work")
+ABOUT_WORK = ("task", "backlog_", "job_", "maps_", "store_", "limit_", "actor_", "more_of_work", "archive_differs")
 # Nodes before 0.9.0 treat each of these texts in another way.
 TEXTS = (
     "etwas stimmt nicht",
