@@ -81,6 +81,7 @@ nav:
       - Three hosts: operate/deployment.md
       - Sizing: operate/sizing.md
       - Runbooks: operate/runbooks.md
+      - The archive: operate/archive.md
       - Backups in containers: operate/container-backups.md
       - Versions and upgrades: operate/upgrades.md
       - Troubleshooting: operate/troubleshooting.md

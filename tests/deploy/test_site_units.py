@@ -16,6 +16,7 @@ from tests.support.waiting import eventually
 pytestmark = [pytest.mark.long, pytest.mark.root, pytest.mark.timeout(600)]
 
 UNITS = ("shop-web", "shop-worker", "shop-beat", "shop-node")
+COTERIE = "runuser -u shop -- /srv/shop/.venv/bin/coterie"
 PACKAGES = ("celery", "django", "gunicorn")
 SLOW_START = "ExecStartPre=/bin/sleep 3"  # longer than a read of the cache normally waits
 WAIT = 90.0  # seconds; cron needs up to 60
@@ -91,6 +92,15 @@ class Site:
             self.run(command, WAIT)
         self.run(f"printf %s {shlex.quote(CRON)} > /etc/cron.d/shop && systemctl start cron")
 
+    def lose_disk(self) -> None:
+        """Lose the node's directory, and follow the page's runbook."""
+        (runbook,) = [block for block in blocks(ROOT / "docs/operate/one-host.md") if "coterie restore" in block.text]
+        self.run("systemctl stop cron 'shop-*' && rm -r /var/lib/shop && systemctl start --no-block shop-node", WAIT)
+        eventually(lambda: "coterie restore" in self.show("shop-node", "StatusText"), "the node names the command", within=WAIT)
+        for command, _ in runbook.commands:
+            self.run(command, WAIT)
+        self.run(f"systemctl start {' '.join(UNITS)}", WAIT)
+
     def get(self, path: str) -> str:
         eventually(lambda: self.run("ss -Hltn sport = 8000"), "gunicorn listens", within=WAIT)
         return self.run(f"curl -fsS --cookie /run/cookies --cookie-jar /run/cookies localhost:8000/{path}")
@@ -155,5 +165,8 @@ def test_restarts_and_a_killed_worker_log_nobody_out_and_lose_no_task(site: Site
     site.run(f"systemctl restart {' '.join(UNITS)}", WAIT)
     site.order("after-all")
     site.wait_for("shipped", "cron", *site.accepted)
+    site.run(f"{COTERIE} map put --data /var/lib/shop/coterie flags sale true")
+    site.lose_disk()
+    assert site.run(f"{COTERIE} map get --data /var/lib/shop/coterie flags sale --output table").strip() == "true"
     assert site.run("find /srv/shop /home/shop -name .coterie") == "", "nothing has started a node for development"
     assert site.run("journalctl --no-pager --unit='shop-*'").count("Failed with result") == 1, "only the kill has ended a unit by force"
