@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import attrs
 import pykka
@@ -61,7 +61,6 @@ from coterie.mesh.broadcasts.actor import LiveActor, LiveActorMessage
 from coterie.mesh.cache.actor import AwaitHandover, CacheActor, CacheMessage, Offered
 from coterie.mesh.cache.mirror import LONGEST_LEASE
 from coterie.mesh.streams import Mesh
-from coterie.node.archive.archiver import LONGER_LOG, Archiver
 from coterie.node.comparison import Comparison
 from coterie.node.fitness import Fitness
 from coterie.node.interop import Interop
@@ -100,7 +99,11 @@ from coterie.transport.secret_tls import SecretTls
 from coterie.transport.tls import Tls
 from coterie.transport.tokens import TokenFile
 
+if TYPE_CHECKING:
+    from coterie.node.archive.archiver import Archiver
+
 STOP_PATIENCE = 5.0  # seconds for each component to stop
+LONGER_LOG: Final = 16  # With an archive, the log keeps this many times the default of `trailing_entries`.
 TRANSFER_PATIENCE: Final = 2.0  # seconds for transferring the leadership
 HANDOVER_PATIENCE: Final = 30.0  # seconds for handing the cache over while that makes progress; platforms allow a stop a minute
 SAVE_PATIENCE: Final = 30.0  # seconds for writing the cache to a disk that may hang
@@ -294,6 +297,8 @@ class Components:
     def _open_archive(self, log: RaftLog) -> None:
         if not self.config.archive:
             return
+        from coterie.node.archive.archiver import Archiver  # It imports `cryptography`.
+
         archiver = self.archiver = Archiver(
             self.config, log, self.raft, self._supervisor, lambda: self.peers.topology, lambda: self.quorum_file.now.cluster
         )

@@ -51,7 +51,6 @@ BASE_PAUSE: Final = 2.0  # The next base waits this long, or four times as long 
 LONGEST_BASE_PAUSE: Final = 300.0
 FRESH: Final = 5.0  # An empty archive allows a founding for this long.
 EARLY: Final = 8192  # So many waiting entries are uploaded before the interval ends, since the log may drop them.
-LONGER_LOG: Final = 16  # With an archive, the log keeps this many times the default of `trailing_entries`.
 
 _JOBS: Final = ("upload", "audit", "base")
 _EXPECTED: Final = (CoterieError, WireError, OSError, pykka.Timeout, pykka.ActorDeadError)

@@ -47,7 +47,7 @@ def reported(*warnings: StatusWarning) -> list[StatusWarning]:
 
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.code)
 def test_another_text_changes_no_exit_code_and_no_right(kind: Kind) -> None:
-    is_notice = kind.code in ("node_restarted", "rows_unprotected")
+    is_notice = kind.code in ("node_restarted", "rows_unprotected", "archive_gap", "archive_forked")
     expected = (OK, OK) if is_notice else (REFUSED, OK) if kind.code.startswith(ABOUT_WORK) else (REFUSED, REFUSED)
     for text in TEXTS:
         warning = kind(f"{text} ", detail="hunter2").wrapped(after=".")
