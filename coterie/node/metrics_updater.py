@@ -84,7 +84,7 @@ class MetricsUpdater:
         metrics.component_counters("reads", components.replication.read_counters())
         metrics.log_records_dropped(logs.backlog.dropped)
         self._show_storage()
-        metrics.archive.show(components.archiver is not None, components.archiver and components.archiver.status())
+        metrics.archive.show(components.archiver is not None, components.archive_status())
         if (live := components.live.actor) is not None:
             metrics.broadcasts.show(live.router.listeners, live.router.sent, live.router.delivered, live.router.dropped)
         for name, end in components.tls.expiries().items() if components.tls is not None else ():

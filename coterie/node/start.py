@@ -41,7 +41,7 @@ from coterie.actors.management.standard_services import HealthBoard
 from coterie.actors.membership.actor import MembershipActor, MembershipMessage
 from coterie.actors.membership.discovery import configured_discovery, has_seeds
 from coterie.actors.membership.messages import GetMembership, LeaveGossip, MembershipEvent, MembershipView
-from coterie.actors.messages import Condition, Here, Read, Status, Subscribe, TransferLeadership
+from coterie.actors.messages import ArchiveStatus, Condition, Here, Read, Status, Subscribe, TransferLeadership
 from coterie.actors.quorum.identities import QuorumFile
 from coterie.actors.quorum.manager import report_founding
 from coterie.actors.quorum.topology import SOME_CLUSTER, members_by_host, own_meta
@@ -304,6 +304,10 @@ class Components:
         )
         archiver.start()
         self._closing.append(lambda: archiver.close(finish=self.saves_cache))
+
+    def archive_status(self) -> ArchiveStatus | None:
+        """Return None unless this node leads, and has an archive."""
+        return self.archiver.status() if self.archiver is not None else None
 
     def founding_obstacle(self) -> str:
         """Return why the archive keeps this node from founding a cluster, or ""."""

@@ -606,7 +606,7 @@ class StatusReporter:
             warnings = (*own, *reported, *tasks.warnings, *actors.warnings)
             queues = tuple(sorted(tasks.queues, key=lambda queue: queue.name))
             status = attrs.evolve(status, cache=views.get(_CACHE), broadcasts=views.get(_BROADCASTS, ()), stores=tasks.stores)
-            status = attrs.evolve(self._with_last_check(status), archive=components.archiver and components.archiver.status())
+            status = attrs.evolve(self._with_last_check(status), archive=components.archive_status())
             reply.set(with_warnings(attrs.evolve(status, commits=commits, syncs=syncs, tasks=queues, actors=actors.actors), warnings))
 
         self._collect(asks, answer)
