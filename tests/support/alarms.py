@@ -9,6 +9,7 @@ from typing import Final
 # Without a configuration of logging, only warnings and errors appear, and they have no prefix.
 STATEMENTS: Final = (
     r"coterie runs a single node for development in .*",
+    r"this node founds a new, empty cluster in .*",
     r"\S+ leads (again, )?in term \d+.*",  # a busy machine may cause an election at any time
     r"member \S+ at \S+ (has stopped|is back|joined the cluster)",
     r"\S+ at \S+ joined the quorum as a voter.*",
