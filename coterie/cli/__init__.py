@@ -117,7 +117,7 @@ def replace(data: Path | None, keep: bool) -> None:
         click.echo(
             f"{done.node} keeps its state. Now run `coterie replace` on the host of each odd replica in turn: {', '.join(done.overruled)}"
         )
-        click.echo("Members outside the quorum are not compared, and may have the old state. Restart each with an empty data directory")
+        click.echo("Members outside the quorum may have the old state, so restart each with an empty data directory", err=True)
     elif done.restarts:
         click.echo(f"{done.node} restarts, and gets a copy from the leader; `coterie status` shows when it has caught up")
     else:
