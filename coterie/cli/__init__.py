@@ -54,7 +54,7 @@ def commands() -> None:
 def run_command(log_level: str, log_format: str, **settings: Any) -> None:
     """Run a node until SIGTERM or SIGINT.
 
-    A second signal ends the process immediately.
+    A second signal ends the process immediately. SIGHUP stops a node on a terminal, and is only logged otherwise.
     """
     from coterie.cli.run import run_node
 
@@ -77,6 +77,7 @@ def worker_command(application: str, log_level: str, log_format: str, **settings
     NAME is a Cluster or an AsyncCluster in MODULE, which is imported from the current directory.
     The process works even with worker=False or COTERIE_WORKER=false. The flags override the application's settings and their variables.
     After SIGTERM or SIGINT, running functions have their grace period. A second signal ends the process immediately.
+    SIGHUP stops a worker on a terminal, and is only logged otherwise.
     """
     from coterie.cli.worker import run_worker
 

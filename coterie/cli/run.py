@@ -176,7 +176,7 @@ def _run(config: Config, manager: ServiceManager, log: Log) -> None:
     faulthandler.disable()  # so that the node can point it at its `CrashFile`
     over = threading.Event()
     restarts: list[float] = []
-    with stop_signals(over) as stopped_by:
+    with stop_signals(over, manager, log) as stopped_by:
         while not stopped_by:
             _run_once(config, manager, log, over, stopped_by)
             over.clear()
@@ -279,10 +279,11 @@ def _failure(node: Any, manager: ServiceManager | None) -> object:
 
 
 @contextlib.contextmanager
-def stop_signals(over: threading.Event) -> Iterator[list[str]]:
-    """Handle SIGTERM and SIGINT.
+def stop_signals(over: threading.Event, manager: ServiceManager, log: Log) -> Iterator[list[str]]:
+    """Handle SIGTERM, SIGINT and SIGHUP.
 
-    The first signal adds its name to the list and sets `over`. The second signal ends the process.
+    The first signal adds its name to the list and sets `over`. A second SIGTERM or SIGINT ends the process.
+    SIGHUP stops only a process on a terminal. It never counts as one of the two, because a closing session sends several signals.
 
     Python runs signal handlers only between two instructions of the main thread.
     If the signal arrives just before the main thread waits for a lock, the handler may never run.
@@ -291,20 +292,30 @@ def stop_signals(over: threading.Event) -> Iterator[list[str]]:
     seen: list[str] = []
     reading, writing = os.pipe()
     os.set_blocking(writing, False)
+    is_service = _is_service(manager)
 
     def listen() -> None:
+        has_counted_one = False
         while number := int.from_bytes(os.read(reading, 1)):
-            if number not in (signal.SIGTERM, signal.SIGINT):  # another signal, which is not ours
+            if number in (signal.SIGTERM, signal.SIGINT):
+                if has_counted_one:
+                    os._exit(128 + number)
+                has_counted_one = True
+            elif number != signal.SIGHUP or signal.getsignal(signal.SIGHUP) is not _leave_to_listener:  # The application handles it.
                 continue
-            if seen:
-                os._exit(128 + number)
+            elif is_service:
+                log.warning("SIGHUP reloads nothing, and this process continues; restart it to apply new settings or code")
+                continue
             seen.append(signal.Signals(number).name)
             over.set()
         os.close(reading)
 
     listener = threading.Thread(target=listen, name="cli-signals", daemon=True)
     listener.start()
-    handlers = {number: signal.signal(number, lambda number, frame: None) for number in (signal.SIGTERM, signal.SIGINT)}
+    numbers = [signal.SIGTERM, signal.SIGINT]
+    if signal.getsignal(signal.SIGHUP) is signal.SIG_DFL:  # `nohup` ignores it, and an application may have a handler.
+        numbers.append(signal.SIGHUP)
+    handlers = {number: signal.signal(number, _leave_to_listener) for number in numbers}
     before = signal.set_wakeup_fd(writing, warn_on_full_buffer=False)
     try:
         yield seen
@@ -314,6 +325,39 @@ def stop_signals(over: threading.Event) -> Iterator[list[str]]:
             signal.signal(number, handler)
         os.close(writing)
         listener.join()
+
+
+def _leave_to_listener(number: int, frame: object) -> None:
+    """Do nothing. Python writes to the wake-up descriptor only for signals with a handler."""
+
+
+def _is_service(manager: ServiceManager) -> bool:
+    """Return whether SIGHUP asks for a reload, and doesn't report a closed terminal."""
+    if manager.active:
+        return True
+    try:
+        os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NONBLOCK))  # This works even if all streams are redirected.
+    except OSError:
+        return not any(map(os.isatty, range(3)))
+    return False
+
+
+def outlive_reloads() -> None:
+    """Keep SIGHUP from ending a service while it imports its application."""
+    if _is_service(ServiceManager()) and signal.getsignal(signal.SIGHUP) is signal.SIG_DFL:
+        signal.signal(signal.SIGHUP, _leave_to_listener)
+
+
+def restore_signals() -> None:
+    """Keep the signals of a forked child from stopping its parent.
+
+    A task may use `multiprocessing`, which ends its children with SIGTERM.
+    """
+    signal.set_wakeup_fd(-1)
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    if signal.getsignal(signal.SIGHUP) is _leave_to_listener:
+        signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
 
 def _report_events(events: Any, over: threading.Event, manager: ServiceManager, log: Log) -> None:

@@ -9,7 +9,6 @@ import asyncio
 import contextlib
 import importlib
 import os
-import signal
 import sys
 import threading
 import traceback
@@ -25,7 +24,7 @@ from coterie.actors.messages import GetFailure
 from coterie.actors.runtime import Ref, run_in_thread
 from coterie.aio import AsyncCluster
 from coterie.cli.output import FAILED, REFUSED, CommandError
-from coterie.cli.run import CHECK_INTERVAL, FILES, ServiceManager, stop_signals
+from coterie.cli.run import CHECK_INTERVAL, FILES, ServiceManager, outlive_reloads, restore_signals, stop_signals
 from coterie.cluster import Cluster
 from coterie.logs import FLUSH_TIMEOUT, configure
 from coterie.sdk.futures import resolved
@@ -39,6 +38,7 @@ LOG: Final = logs.Log("coterie.worker")
 def run_worker(target: str, log_level: str, log_format: str, flags: Mapping[str, Any] | None = None) -> None:
     """Run the cluster object `target` until a signal arrives. Raises CommandError."""
     apply_flags(flags or {})
+    outlive_reloads()
     handler = configure(log_level, log_format, sys.stderr)  # before the import, so that the application can replace it
     try:
         work_until_stopped(_load(target), target)
@@ -69,14 +69,14 @@ def work_until_stopped(cluster: Cluster | AsyncCluster, target: str) -> None:
     `target` names the object in messages. Raises CommandError.
     """
     over = threading.Event()
-    os.register_at_fork(after_in_child=_restore_signals)
-    with stop_signals(over), _start_errors(target):
+    os.register_at_fork(after_in_child=restore_signals)
+    with stop_signals(over, ServiceManager(), LOG) as stopped_by, _start_errors(target):
         cluster._functions.insist_on_work()
         if isinstance(cluster, AsyncCluster):
-            asyncio.run(_work_async(cluster, target, over))
+            asyncio.run(_work_async(cluster, target, over, stopped_by))
         else:
             with cluster:
-                _work(cluster, target, over)
+                _work(cluster, target, over, stopped_by)
 
 
 def _load(target: str) -> Cluster | AsyncCluster:
@@ -103,16 +103,6 @@ def _load(target: str) -> Cluster | AsyncCluster:
     return found
 
 
-def _restore_signals() -> None:
-    """Keep the signals of a forked child from stopping the worker.
-
-    A task may use `multiprocessing`, which ends its children with SIGTERM.
-    """
-    signal.set_wakeup_fd(-1)
-    signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    signal.signal(signal.SIGINT, signal.default_int_handler)
-
-
 @contextlib.contextmanager
 def _start_errors(target: str) -> Iterator[None]:
     try:
@@ -122,12 +112,12 @@ def _start_errors(target: str) -> Iterator[None]:
         raise CommandError(f"{target} did not start: {error}", FAILED if for_good else REFUSED) from None
 
 
-async def _work_async(cluster: AsyncCluster, target: str, over: threading.Event) -> None:
+async def _work_async(cluster: AsyncCluster, target: str, over: threading.Event, stopped_by: list[str]) -> None:
     async with cluster:
-        await resolved(run_in_thread("cli-worker", lambda: _work(cluster, target, over)))
+        await resolved(run_in_thread("cli-worker", lambda: _work(cluster, target, over, stopped_by)))
 
 
-def _work(cluster: Cluster | AsyncCluster, target: str, over: threading.Event) -> None:
+def _work(cluster: Cluster | AsyncCluster, target: str, over: threading.Event, stopped_by: list[str]) -> None:
     """Wait until `over` is set. Raises CommandError if there is nothing to wait for."""
     functions, manager, ref = cluster._functions, ServiceManager(), cluster.ref
     queues = sorted({task.options.queue for task in functions.tasks.values()})
@@ -157,6 +147,8 @@ def _work(cluster: Cluster | AsyncCluster, target: str, over: threading.Event) -
             raise CommandError(f"no child process of {target} has started for a minute: {failure}; start the worker again", REFUSED)
         manager.ping()
     manager.stopping("stopping")
+    if stopped_by[0] == "SIGHUP":
+        LOG.info("worker %d has got SIGHUP from its terminal; start it with nohup if it should continue", os.getpid())
     LOG.info("worker %d is stopping, and its functions have their grace period; a second signal ends it at once", os.getpid())
 
 
