@@ -50,7 +50,10 @@ class RefuseWebPages:
             return 421, f"Host {_shown(hosts)} is not a name of this node: use an IP address, or add the name to mgmt_hosts"
         origins = headers.getlist("origin")
         if any(not hosts or _authority(origin) != hosts[0].lower() for origin in origins):
-            return 403, f"Origin {_shown(origins)} is another site, whose web pages may not use this node"
+            return 403, (
+                f"Origin {_shown(origins)} is another site than Host {_shown(hosts)}, so its web pages may not use this node; "
+                "let your proxy pass on the browser's Host header with its port (nginx: proxy_set_header Host $http_host)"
+            )
         if headers.get("sec-fetch-site") in ("cross-site", "same-site") and headers.get("sec-fetch-dest") != "document":
             return 403, "this request comes from a web page of another site, which may not use this node"
         return None

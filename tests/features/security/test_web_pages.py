@@ -5,6 +5,7 @@ Neither cross-site requests nor DNS rebinding work.
 
 from __future__ import annotations
 
+import contextlib
 import http.client
 import json
 import socket
@@ -131,3 +132,14 @@ def test_over_tls_any_verified_host_is_accepted_and_foreign_origins_are_refused(
 
         assert status({"Host": "cluster.example.com"}) == 200
         assert status({"Host": "cluster.example.com", "Origin": "https://evil.example"}) == 403
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1:17946", "cluster.example.com"], ids=["its own", "without the port"])
+def test_the_refusal_behind_a_proxy_names_the_header_to_pass_on(node: Cluster, host: str) -> None:
+    connection = http.client.HTTPConnection("127.0.0.1", port_of(node), timeout=20)
+    with contextlib.closing(connection):
+        connection.request("POST", "/publish", PUBLISH, {"Host": host, "Origin": "https://cluster.example.com:8443"})
+        answer = connection.getresponse()
+        error = json.load(answer)["error"]
+    assert answer.status == 403
+    assert f"Host {host!r}" in error and "proxy_set_header Host $http_host" in error
