@@ -11,6 +11,7 @@ from typing import Any, Final
 
 import click
 
+from coterie.cli import streams
 from coterie.cli.answers import print_answer
 from coterie.cli.client import Target
 from coterie.cli.cluster import FOLLOW, follow, refusal
@@ -188,7 +189,8 @@ def read_argument(argument: str) -> bytes:
     Stops reading just beyond `MAX_INPUT` bytes. Raises CommandError.
     """
     if argument in ("-", "@-"):
-        return sys.stdin.buffer.read(MAX_INPUT + 1)
+        with streams.reading(streams.STANDARD) as source:
+            return source.read(MAX_INPUT + 1)
     if not argument.startswith("@"):
         return argument.encode("utf-8", "surrogateescape")
     from coterie.actors.runtime.arguments import path

@@ -6,12 +6,14 @@ Names stay strings here, because pathlib would turn the file `./-` into `-`.
 from __future__ import annotations
 
 import contextlib
+import io
 import os
+import select
 import stat
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from typing import IO, Final
+from typing import IO, Any, Final
 
 from coterie.cli.output import CommandError
 
@@ -52,6 +54,38 @@ def gets_messages(stream: IO[bytes]) -> bool:
     return os.path.sameopenfile(stream.fileno(), sys.__stderr__.fileno())
 
 
+class _Blocking(io.RawIOBase):
+    """Waits for a stream that may be non-blocking, and never closes it.
+
+    Clearing O_NONBLOCK instead would affect all processes that share the stream.
+    """
+
+    def __init__(self, stream: Any) -> None:
+        self._stream = stream
+
+    def fileno(self) -> int:
+        return int(self._stream.fileno())
+
+    def isatty(self) -> bool:
+        return bool(self._stream.isatty())
+
+    def readable(self) -> bool:
+        return bool(self._stream.readable())
+
+    def writable(self) -> bool:
+        return bool(self._stream.writable())
+
+    def readinto(self, buffer: Any) -> int:
+        while (count := self._stream.readinto(buffer)) is None:
+            select.select([self], [], [])
+        return int(count)
+
+    def write(self, data: Any) -> int:
+        while (count := self._stream.write(data)) is None:
+            select.select([], [self], [])
+        return int(count)
+
+
 @contextlib.contextmanager
 def writing(name: str) -> Iterator[IO[bytes]]:
     """Open a stream without replacing it. Raises CommandError and OSError."""
@@ -63,7 +97,7 @@ def writing(name: str) -> Iterator[IO[bytes]]:
         raise CommandError(f"{name} is a block device, and is not overwritten; give a file or a pipe")
     else:
         descriptor = os.open(name, os.O_WRONLY | os.O_APPEND | os.O_NOCTTY)
-    with os.fdopen(descriptor, "wb") as stream:
+    with io.FileIO(descriptor, "w") as file, io.BufferedWriter(_Blocking(file)) as stream:
         yield stream
         stream.flush()
         if stat.S_ISREG(os.fstat(descriptor).st_mode):
@@ -77,4 +111,5 @@ def reading(name: str) -> contextlib.AbstractContextManager[IO[bytes]]:
         return open(name, "rb", opener=lambda path, flags: os.open(path, flags | os.O_NOCTTY))
     if not sys.stdin:
         raise CommandError("standard input is closed; redirect it, or give the name of a file")
-    return contextlib.nullcontext(sys.stdin.buffer)
+    # The buffered reader of a terminal would read past the end that Ctrl+D signals.
+    return io.BufferedReader(_Blocking(getattr(sys.stdin.buffer, "raw", sys.stdin.buffer)))

@@ -1,5 +1,7 @@
 """`-`, pipes and devices in the place of a file."""
 
+import contextlib
+import io
 import json
 import os
 import subprocess
@@ -7,6 +9,7 @@ import sys
 
 import pytest
 
+from coterie.cli.data import read_argument
 from coterie.transport.tokens import line_of
 from tests.support.cores.stored import make
 
@@ -79,3 +82,48 @@ def test_a_token_has_standard_output_to_itself():
 def test_a_dash_is_refused_where_no_stream_can_work(clusterctl, command):
     code, _, error = clusterctl(*command.split())
     assert code == 2 and "standard input" in error
+
+
+class SlowPipe(io.FileIO):
+    """A non-blocking pipe whose other end acts only after a read or a write has come too early."""
+
+    def __init__(self, descriptor, mode, act):
+        os.set_blocking(descriptor, False)
+        super().__init__(descriptor, mode)
+        self.act = act
+
+    def readinto(self, buffer):
+        if (count := super().readinto(buffer)) is None:
+            self.act()
+        return count
+
+
+@contextlib.contextmanager
+def slow_input(monkeypatch, data):
+    reading, writing = os.pipe()
+    source = io.BytesIO(data)
+    with io.FileIO(writing, "w") as sender:
+        pipe = SlowPipe(reading, "r", lambda: sender.write(source.read(5)) or sender.close())
+        with io.TextIOWrapper(io.BufferedReader(pipe)) as stdin:
+            monkeypatch.setattr(sys, "stdin", stdin)
+            yield
+            assert not os.get_blocking(reading), "other processes share this flag"
+
+
+def test_a_backup_is_sound_through_a_non_blocking_standard_input(clusterctl, monkeypatch):
+    with slow_input(monkeypatch, piped("backup", "n1", "-").stdout):
+        code, out, error = clusterctl("check", "-")
+    assert code == 0, out + error
+
+
+def test_data_comes_whole_through_a_non_blocking_standard_input(monkeypatch):
+    with slow_input(monkeypatch, b"more than one piece"):
+        assert read_argument("-") == b"more than one piece"
+
+
+def test_a_stream_comes_whole_through_a_non_blocking_standard_output():
+    script = (
+        "import os; from coterie.cli import streams; os.set_blocking(1, False)\nwith streams.writing('-') as out: out.write(bytes(8 << 20))"
+    )
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, check=False)
+    assert (done.returncode, len(done.stdout)) == (0, 8 << 20), done.stderr
