@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import datetime
-from typing import Final
+from typing import Final, TypeVar
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
@@ -18,7 +18,9 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, ObjectIdentifier, PublicK
 
 from coterie.transport.certificate_ids import is_dns_name, node_ids, node_uri
 from coterie.transport.errors import TlsFileError
-from coterie.transport.tls_settings import TlsRole, TlsSettings
+from coterie.transport.tls_settings import Issuer, TlsRole, TlsSettings
+
+_Extension = TypeVar("_Extension", bound=x509.ExtensionType)
 
 # gRPC brings BoringSSL, which supports less than OpenSSL, and reports no reason.
 _GRPC_VERIFIES: Final = frozenset({"RSA", "secp256r1", "secp384r1"})  # in a handshake
@@ -63,18 +65,26 @@ def check_time(setting: str, path: str, certificate: x509.Certificate, now: date
         )
 
 
-def check_purpose(settings: TlsSettings, leaf: x509.Certificate, role: TlsRole) -> None:
-    try:
-        uses = set(leaf.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value)
-    except x509.ExtensionNotFound:
-        return
+def _missing_uses(settings: TlsSettings, certificate: x509.Certificate, role: TlsRole) -> list[str]:
+    uses = _extension(certificate, x509.ExtendedKeyUsage)
     wanted: list[tuple[ObjectIdentifier, str]] = []
     if role == "node":
         wanted.append((ExtendedKeyUsageOID.SERVER_AUTH, "serverAuth"))
     if role == "client" or settings.ca:
         wanted.append((ExtendedKeyUsageOID.CLIENT_AUTH, "clientAuth"))
-    missing = [name for use, name in wanted if use not in uses]
-    if missing and ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE not in uses:
+    return [name for use, name in wanted if uses is not None and use not in uses]
+
+
+def _extension(certificate: x509.Certificate, kind: type[_Extension]) -> _Extension | None:
+    try:
+        return certificate.extensions.get_extension_for_class(kind).value
+    except x509.ExtensionNotFound:
+        return None
+
+
+def check_purpose(settings: TlsSettings, leaf: x509.Certificate, role: TlsRole) -> None:
+    missing = _missing_uses(settings, leaf, role)
+    if missing and ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE not in (_extension(leaf, x509.ExtendedKeyUsage) or ()):
         raise TlsFileError(
             "cert",
             settings.cert,
@@ -118,6 +128,41 @@ def authority_of(chain: list[x509.Certificate], ca: bytes) -> x509.Certificate |
     """
     found = [authority for authority in x509.load_pem_x509_certificates(ca) if _issued(chain[-1], authority) or authority in chain]
     return max(found, key=lambda authority: authority.not_valid_after_utc, default=None)
+
+
+def issuers_of(settings: TlsSettings, chain: list[x509.Certificate], ca: bytes, role: TlsRole) -> tuple[Issuer, ...]:
+    """Return the CAs above a certificate, from its issuer to the last one in the files.
+
+    Like OpenSSL, this prefers the certificates in `ca`, and never returns from them to those of `chain`.
+    """
+    trusted = x509.load_pem_x509_certificates(ca) if ca else []
+    path = chain[:1]
+    issuers: list[Issuer] = []
+    while path[-1].issuer != path[-1].subject:
+        is_trusted = path[-1] in trusted
+        candidates = [each for each in trusted + ([] if is_trusted else chain) if each not in path and _issued(path[-1], each)]
+        if not candidates:
+            break
+        found = max(candidates, key=lambda each: (each in trusted, each.not_valid_after_utc))
+        path.append(found)
+        file = settings.ca if found in trusted else settings.cert
+        # Peers verify no further than the first certificate that they trust.
+        flaw = "" if is_trusted else _flaw_of_issuer(settings, found, role)
+        issuers.append(Issuer(found.subject.rfc4514_string(), file, found.not_valid_before_utc, found.not_valid_after_utc, flaw))
+    return tuple(issuers)
+
+
+def _flaw_of_issuer(settings: TlsSettings, issuer: x509.Certificate, role: TlsRole) -> str:
+    try:
+        constraints = _extension(issuer, x509.BasicConstraints)
+        usage = _extension(issuer, x509.KeyUsage)
+    except (ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):  # OpenSSL accepts more than this parser.
+        return ""
+    if (constraints is not None and not constraints.ca) or (usage is not None and not usage.key_cert_sign):
+        return "may not sign certificates, by its basic constraints or its key usage"
+    if missing := _missing_uses(settings, issuer, role):
+        return f"has an extended key usage that lacks {' and '.join(missing)}"
+    return ""
 
 
 def problem_of_grpc(settings: TlsSettings, chain: list[x509.Certificate], authority: x509.Certificate | None) -> str:

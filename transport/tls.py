@@ -24,7 +24,7 @@ from coterie.transport.certificate_ids import is_client_only, node_ids
 from coterie.transport.errors import BROKEN_OFF, TlsError, TlsFileError
 from coterie.transport.limits import LOG, Complaints, Counters
 from coterie.transport.text_files import usual_pem
-from coterie.transport.tls_settings import TlsRole, TlsSettings
+from coterie.transport.tls_settings import Issuer, TlsRole, TlsSettings
 
 HANDSHAKE_TIMEOUT: Final = 5.0
 EVERY: Final = 1.0  # seconds between checks for changed files
@@ -43,9 +43,10 @@ class TlsFiles:
 
     Attributes:
         not_before, not_after: From when to when our own certificate is valid.
-        ca_not_before, ca_not_after: From when to when the CA certificate that issued ours is valid. If none did, the one that expires last.
+        ca_not_before, ca_not_after: The validity of the issuer that expires first. Without issuers, of the CA that expires last.
         issued_by_ca: Whether a CA in `ca` issued our certificate. If not, other nodes with the same CAs refuse it.
         grpc_problem: Why gRPC between nodes fails with our certificate, or "".
+        issuers: The CAs above our certificate, as far as the files contain them.
     """
 
     ca: bytes = attrs.field(repr=False)
@@ -58,6 +59,7 @@ class TlsFiles:
     ca_not_after: datetime.datetime | None = None
     issued_by_ca: bool = True
     grpc_problem: str = ""
+    issuers: tuple[Issuer, ...] = ()
 
 
 @attrs.define(frozen=True, eq=False)
@@ -181,7 +183,7 @@ class Tls:
     def expiries(self) -> dict[str, float]:
         """Return when certificates expire, in seconds since the epoch.
 
-        `node` is our own certificate, and `ca` the CA certificate that issued it.
+        `node` is our own certificate, and `ca` the CA of its chain that expires first.
         """
         files = self.state.files
         ends = {"node": files.not_after, "ca": files.ca_not_after}
@@ -199,21 +201,17 @@ class Tls:
             )
         if files.grpc_problem:
             problems.append(f"TLS of {self._name}: other nodes can't work with this one, because {self.settings.cert} {files.grpc_problem}")
-        for what, path, begin, end in (
-            ("certificate", self.settings.cert, files.not_before, files.not_after),
-            ("CA", self.settings.ca, files.ca_not_before, files.ca_not_after),
-        ):
-            if begin is None or end is None:
-                continue
-            left = end - self._clock()
-            if left < datetime.timedelta():
-                problems.append(
-                    f"TLS of {self._name}: the {what} in {path} expired at {end:%Y-%m-%d %H:%M} UTC: new connections are refused; renew it"
-                )
-            elif left < min(WARN_BEFORE, (end - begin) * WARN_SHARE):
-                problems.append(
-                    f"TLS of {self._name}: the {what} in {path} expires at {end:%Y-%m-%d %H:%M} UTC: renew it; no restart is needed"
-                )
+        periods = [(f"the certificate in {self.settings.cert}", files.not_before, files.not_after)]
+        for issuer in files.issuers:
+            what = f"the CA in {issuer.path} ({issuer.subject})"
+            periods.append((what, issuer.not_before, issuer.not_after))
+            if issuer.flaw:
+                problems.append(f"TLS of {self._name}: {what} {issuer.flaw}: peers refuse this node; get its certificate from another CA")
+        if not files.issuers:
+            periods.append((f"the CA in {self.settings.ca}", files.ca_not_before, files.ca_not_after))
+        for what, begin, end in periods:
+            if begin is not None and end is not None and (problem := _problem_of_period(begin, end, self._clock())):
+                problems.append(f"TLS of {self._name}: {what} {problem}")
         return tuple(problems)
 
     def close(self) -> None:
@@ -298,6 +296,16 @@ class Tls:
             self._logged = problems
 
 
+def _problem_of_period(begin: datetime.datetime, end: datetime.datetime, now: datetime.datetime) -> str:
+    if now > end:
+        return f"expired at {end:%Y-%m-%d %H:%M} UTC: new connections are refused; renew it"
+    if now < begin:
+        return f"is not valid before {begin:%Y-%m-%d %H:%M} UTC: new connections are refused; wait, or correct this machine's clock"
+    if end - now < min(WARN_BEFORE, (end - begin) * WARN_SHARE):
+        return f"expires at {end:%Y-%m-%d %H:%M} UTC: renew it; no restart is needed"
+    return ""
+
+
 def _file_versions(settings: TlsSettings) -> list[tuple[int, int, int] | None]:
     """Return values that change when a file changes, without reading the files.
 
@@ -336,7 +344,11 @@ def read_files(settings: TlsSettings, now: datetime.datetime, role: TlsRole = "n
     certificates.check_key(settings, leaf, key)
     certificates.check_id(settings, leaf)
     authority = certificates.authority_of(ours, ca) if ca else None
-    if authority is not None:
+    issuers = certificates.issuers_of(settings, ours, ca, role)
+    if issuers:
+        first = min(issuers, key=lambda issuer: issuer.not_after)
+        begins, ends = first.not_before, first.not_after
+    elif authority is not None:
         begins, ends = authority.not_valid_before_utc, authority.not_valid_after_utc
     return TlsFiles(
         ca,
@@ -349,6 +361,7 @@ def read_files(settings: TlsSettings, now: datetime.datetime, role: TlsRole = "n
         ends,
         not ca or authority is not None,
         certificates.problem_of_grpc(settings, ours, authority) if role == "node" else "",
+        issuers,
     )
 
 
@@ -424,10 +437,10 @@ _ALERTS: Final = {
     "TLSV13_ALERT_CERTIFICATE_REQUIRED": "it requires a client certificate: set tls_cert and tls_key",
     "SSLV3_ALERT_HANDSHAKE_FAILURE": "it requires a client certificate, or supports none of our ciphers",
     "TLSV1_ALERT_UNKNOWN_CA": "it does not trust the CA of our certificate: use a certificate from a CA in its tls_ca",
-    "SSLV3_ALERT_CERTIFICATE_EXPIRED": "our certificate has expired: renew it",
+    "SSLV3_ALERT_CERTIFICATE_EXPIRED": "our certificate or a CA of its chain has expired: renew it",
     "SSLV3_ALERT_BAD_CERTIFICATE": "it rejects our certificate",
     "SSLV3_ALERT_CERTIFICATE_UNKNOWN": "it rejects our certificate",
-    "SSLV3_ALERT_UNSUPPORTED_CERTIFICATE": "our certificate is not valid for clients: issue a certificate with clientAuth",
+    "SSLV3_ALERT_UNSUPPORTED_CERTIFICATE": "our certificate is not valid for clients: it and each CA of its chain must allow clientAuth",
     "TLSV1_ALERT_PROTOCOL_VERSION": "it supports none of our TLS versions",
 }
 
@@ -443,7 +456,9 @@ def explain(error: BaseException) -> TlsError:
         remedy = {
             62: "give the node a certificate with that name, or set tls_server_name to a name in it",
             64: "give the node a certificate with that IP address, or set tls_server_name to a name in it",
-            10: "the other side must renew its certificate",
+            10: "the other side must renew its certificate, or the CA of its chain that has expired",
+            9: "check the clocks, and from when each certificate of its chain is valid",
+            26: "the extended key usage of each certificate of its chain must allow serverAuth for a server, and clientAuth for a client",
         }.get(error.verify_code, "check that a CA in our tls_ca issued it, and that the peer sends the whole chain")
         return TlsError("certificates refused", f"its certificate is refused: {error.verify_message.rstrip('. ')}: {remedy}")
     if isinstance(error, ssl.SSLEOFError | ssl.SSLZeroReturnError | ConnectionError):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import datetime
 from typing import Literal
 
 import attrs
@@ -34,3 +35,19 @@ class TlsSettings:
     @property
     def paths(self) -> tuple[str, ...]:
         return tuple(filter(None, (self.ca, self.cert, self.key)))
+
+
+@attrs.define(frozen=True)
+class Issuer:
+    """A CA in the chain of our certificate.
+
+    Attributes:
+        path: The file that contains its certificate.
+        flaw: Why it can't vouch for our certificate at any time, or "".
+    """
+
+    subject: str
+    path: str
+    not_before: datetime.datetime
+    not_after: datetime.datetime
+    flaw: str

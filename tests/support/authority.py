@@ -46,11 +46,22 @@ def key_pem(key: Any, password: bytes = b"") -> bytes:
 
 
 class Authority:
-    def __init__(self, name: str = "test CA", begins: datetime.timedelta = -HOUR, ends: datetime.timedelta = 24 * HOUR) -> None:
+    def __init__(
+        self,
+        name: str = "test CA",
+        begins: datetime.timedelta = -HOUR,
+        ends: datetime.timedelta = 24 * HOUR,
+        issuer: Authority | None = None,
+        uses: tuple[Any, ...] = (),
+        is_ca: bool = True,
+    ) -> None:
         self.key = ec.generate_private_key(ec.SECP256R1())
         self.name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
-        builder = self._builder(self.name, self.key, begins, ends).add_extension(x509.BasicConstraints(True, None), True)
-        self.pem = builder.sign(self.key, SHA256()).public_bytes(Encoding.PEM)
+        issuer = issuer or self
+        builder = issuer._builder(self.name, self.key, begins, ends).add_extension(x509.BasicConstraints(is_ca, None), True)
+        if uses:
+            builder = builder.add_extension(x509.ExtendedKeyUsage(uses), False)
+        self.pem = builder.sign(issuer.key, SHA256()).public_bytes(Encoding.PEM)
 
     def _builder(self, subject: x509.Name, key: Any, begins: datetime.timedelta, ends: datetime.timedelta) -> x509.CertificateBuilder:
         builder = x509.CertificateBuilder(self.name, subject, key.public_key(), x509.random_serial_number())

@@ -233,3 +233,57 @@ def test_expiring_and_expired_certificates_cause_a_warning(tmp_path: Path) -> No
     assert "the CA in" in tls.warnings()[1]
     assert set(tls.expiries()) == {"node", "ca"}
     assert tls.expiries()["node"] == pytest.approx((now() + 99 * HOUR).timestamp(), abs=60)
+
+
+# -- the whole chain ---------------------------------------------------------------------------------------------------------------
+
+YEAR = 365 * 24 * HOUR
+
+
+def below(tmp_path: Path, issuer: Authority, ca: bytes | None, intermediates: bytes, clock: Clock | None = None) -> Tls:
+    pair = issuer.issue(ends=YEAR)
+    return watched(Files(tmp_path, ca, Pair(pair.cert + intermediates, pair.key)), clock or Clock())
+
+
+@pytest.mark.parametrize("file", ["cert", "ca"])
+@pytest.mark.parametrize(
+    ("flaw", "expected"),
+    [
+        ({"uses": (SERVER,)}, "lacks clientAuth"),
+        ({"uses": (CLIENT,)}, "lacks serverAuth"),
+        ({"is_ca": False}, "may not sign certificates"),
+        ({"begins": -2 * HOUR, "ends": -HOUR}, "expired at"),
+        ({"begins": HOUR}, "is not valid before"),
+        ({"begins": -YEAR, "ends": HOUR}, "expires at"),
+    ],
+)
+def test_a_flaw_of_an_intermediate_is_named_and_the_node_starts(tmp_path: Path, flaw: dict[str, Any], expected: str, file: str) -> None:
+    root = Authority(ends=YEAR)
+    middle = Authority("services", **{"ends": YEAR, "issuer": root, **flaw})
+    tls = below(tmp_path, middle, root.pem + middle.pem * (file == "ca"), middle.pem * (file == "cert"))
+    (text,) = tls.warnings()
+    assert expected in text and "CN=services" in text and f"{file}.pem" in text
+
+
+@pytest.mark.parametrize("first", ["root", "upper", "lower"])
+def test_the_expiry_of_the_ca_is_the_earliest_of_the_chain(tmp_path: Path, first: str) -> None:
+    ends = {"root": YEAR, "upper": YEAR, "lower": YEAR, first: 100 * HOUR}
+    root = Authority("root", ends=ends["root"])
+    upper = Authority("upper", ends=ends["upper"], issuer=root)
+    lower = Authority("lower", ends=ends["lower"], issuer=upper)
+    clock = Clock()
+    tls = below(tmp_path, lower, upper.pem + root.pem, lower.pem, clock)
+    assert tls.expiries()["ca"] == pytest.approx((now() + 100 * HOUR).timestamp(), abs=60)
+    assert tls.warnings() == ()
+    clock.ahead = 90 * HOUR
+    (text,) = tls.warnings()
+    assert f"CN={first}" in text and "expires at" in text
+
+
+def test_certificates_that_no_peer_checks_cause_no_warning(tmp_path: Path) -> None:
+    root = Authority(ends=YEAR, uses=(SERVER,))
+    middle = Authority("services", ends=YEAR, issuer=root)
+    unrelated = Authority("old", -2 * HOUR, -HOUR)
+    assert below(tmp_path / "trusted itself", middle, root.pem + middle.pem + unrelated.pem, b"").warnings() == ()
+    for_servers = Authority("public", ends=YEAR, issuer=root, uses=(SERVER,))
+    assert below(tmp_path / "no client", for_servers, None, for_servers.pem + unrelated.pem).warnings() == ()
