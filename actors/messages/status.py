@@ -257,6 +257,7 @@ class CacheStatus:
         evictions, expired: Keys that were removed for lack of space, or by their `ttl`, since this node started.
         caches: The 100 largest caches.
         old_nodes: The nodes whose version keeps the cache off.
+        mirror_off: Why this node can't share hits with the processes of its host through memory, or "".
     """
 
     keys: int = 0
@@ -268,6 +269,7 @@ class CacheStatus:
     expired: int = 0
     caches: tuple[CacheUsage, ...] = ()
     old_nodes: tuple[str, ...] = ()
+    mirror_off: str = ""
 
 
 @attrs.define(frozen=True)

@@ -64,6 +64,8 @@ def status_view(document: Document) -> RenderableType:
         parts.append(_busiest_queues(queues))
     if stores := document.get("Stores"):
         parts.append(_stores_line(stores))
+    if reason := (document.get("Cache") or {}).get("MirrorOff"):
+        parts.append(Text(f"the cache's mirror is off on {_answered_by(document)}: {reason}"))
     if checks := document.get("LastChecks"):
         parts.append(Text("files last checked: " + ", ".join(f"{node} at {format_time(moment)}" for node, moment in checks.items())))
     if archive := document.get("Archive"):
@@ -377,6 +379,8 @@ def _stores_line(stores: list[Document]) -> Text:
 def cache_view(document: Document) -> RenderableType:
     """Format the document of `coterie cache`."""
     counts = [(name.lower(), f"{document[name]:,}") for name in ("Keys", "Hits", "Misses", "Evictions", "Expired")]
+    if reason := document.get("MirrorOff"):
+        counts.append(("mirror", f"off: {reason}"))
     facts = fact_table([("memory", f"{format_size(document['Used'])} of {format_size(document['Limit'])}"), *counts])
     table = new_table("cache", "keys", "memory")
     for cache in document["Caches"]:

@@ -12,6 +12,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
+import attrs
+
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.raft.messages import Leadership, ReadIndex, ReadPoint
 from coterie.actors.replication.messages import Topology
@@ -93,6 +95,7 @@ class CacheActor(Actor[CacheMessage]):
     ) -> None:
         super().__init__(node, on_crash)
         self._size, self._mesh, self._raft = size, mesh, raft
+        self.mirror_off = ""  # The server of the processes sets this. See `CacheStatus`.
         self._lock = threading.Lock()  # guards the fields below
         self._view = View()
         self._leadership = Leadership(0)
@@ -191,7 +194,7 @@ class CacheActor(Actor[CacheMessage]):
             self.wake_at(time.monotonic() + TICK)
         elif isinstance(message, GetCacheStatus):
             with self._lock:
-                return self._core.keeper.status()
+                return attrs.evolve(self._core.keeper.status(), mirror_off=self.mirror_off)
         else:
             self._step(partial(self._leadership_changes, message))
         return LATER

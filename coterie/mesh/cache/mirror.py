@@ -11,6 +11,7 @@ import fcntl
 import mmap
 import os
 import struct
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from typing import Final
@@ -22,6 +23,7 @@ SLOTS: Final = 65521  # a prime
 RING: Final = 8 << 20  # bytes
 LARGEST_VALUE: Final = 64 << 10  # bytes
 READERS: Final = 1024  # processes
+_NAME: Final = "coterie-cache"
 
 # A position counts the bytes that the ring has ever taken, from 1. So it names one record for good.
 _HEAD: Final = struct.Struct("<dQQ")  # the end of the lease, and the range of valid positions. Its checksum follows
@@ -37,11 +39,15 @@ _ENTRIES_BYTES: Final = _RING_AT + RING
 _MARKS_AT: Final = 8 * READERS
 _ANY_MARK_AT: Final = _MARKS_AT + SLOTS
 _USAGE_BYTES: Final = _ANY_MARK_AT + 1
+# These numbers are Linux's. A Python that was built against an old libc, such as conda-forge's, has no names for them.
+_CLOEXEC_AND_SEALING: Final = 0x1 | 0x2  # MFD_CLOEXEC and MFD_ALLOW_SEALING
+_ADD_SEALS: Final = 1033
+_SEAL_SIZE_AND_SEALS: Final = 0x1 | 0x2 | 0x4  # F_SEAL_SEAL, F_SEAL_SHRINK and F_SEAL_GROW
 _SEAL_FUTURE_WRITE: Final = 0x10  # since Linux 5.1. Only mappings that exist already can write
 
 
 class Mirror:
-    """The node's side. Raises OSError if the system can't seal memory.
+    """The node's side. Raises OSError unless the system keeps readers from writing.
 
     Any thread may call `revoke` and `close`. The other methods need the lock of the cache.
 
@@ -53,6 +59,7 @@ class Mirror:
     def __init__(self) -> None:
         with contextlib.ExitStack() as stack:
             entries, self._entries = _allocate(stack, _ENTRIES_BYTES, _SEAL_FUTURE_WRITE)
+            _check_seal(entries)
             usage, self._usage = _allocate(stack, _USAGE_BYTES, 0)
             self._closing = stack.pop_all()
         self.descriptors = entries, usage
@@ -199,11 +206,39 @@ def _name(cache: str, key: bytes) -> bytes:
 
 def _allocate(stack: contextlib.ExitStack, size: int, seals: int) -> tuple[int, mmap.mmap]:
     """Return memory without a file, whose size nobody can change."""
-    if not (hasattr(os, "memfd_create") and hasattr(fcntl, "F_ADD_SEALS")):
-        raise OSError("this Python has no sealed memfd")
-    descriptor = os.memfd_create("coterie-cache", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+    descriptor = _create_memfd()
     stack.callback(os.close, descriptor)
     os.ftruncate(descriptor, size)
     memory = mmap.mmap(descriptor, size)
-    fcntl.fcntl(descriptor, fcntl.F_ADD_SEALS, seals | fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL)
+    try:
+        fcntl.fcntl(descriptor, _ADD_SEALS, seals | _SEAL_SIZE_AND_SEALS)
+    except OSError as error:
+        raise OSError(f"this system can't seal memory ({error.strerror}); that needs Linux 5.1") from None
     return descriptor, memory
+
+
+def _create_memfd() -> int:
+    if sys.platform != "linux":
+        raise OSError("it needs Linux")
+    if hasattr(os, "memfd_create"):
+        return os.memfd_create(_NAME, _CLOEXEC_AND_SEALING)
+    try:
+        import ctypes
+
+        create = ctypes.CDLL(None, use_errno=True).memfd_create
+    except (ImportError, AttributeError):
+        raise OSError("neither this Python nor its libc offers memfd_create; use a Python that has os.memfd_create") from None
+    descriptor: int = create(_NAME.encode(), _CLOEXEC_AND_SEALING)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return descriptor
+
+
+def _check_seal(descriptor: int) -> None:
+    """Raise OSError if a reader could write. gVisor accepts the seal, but ignores it."""
+    for write in (lambda: os.pwrite(descriptor, b"\0", 0), lambda: mmap.mmap(descriptor, mmap.PAGESIZE).close()):
+        try:
+            write()
+        except OSError:
+            continue
+        raise OSError("this system doesn't enforce the seal against writes, as under gVisor; use Linux 5.1 or later to get it")

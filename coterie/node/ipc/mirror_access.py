@@ -87,6 +87,15 @@ def fetch_mirror(directory: Path, number: int) -> MirrorReader | None:
             os.close(descriptor)
 
 
+def why_no_mirror() -> str:
+    """Return why a node on this system can't have a mirror, or ""."""
+    try:
+        Mirror().close()
+    except OSError as error:
+        return str(error)
+    return "" if clock_offsets() is not None else "the node can't read the offsets of its clock; mount /proc"
+
+
 def can_read(request: OpenMirror) -> bool:
     """Return whether a process has the layout and the clock of this node."""
     return request.layout == LAYOUT and request.clock_offsets == clock_offsets()

@@ -75,7 +75,7 @@ from coterie.node.ipc.messages import (
     StartTracing,
     Welcome,
 )
-from coterie.node.ipc.mirror_access import can_read, send_mirror
+from coterie.node.ipc.mirror_access import can_read, send_mirror, why_no_mirror
 from coterie.node.ipc.telemetry import LogForwarder, Losses, forward_spans
 from coterie.node.messages import CheckTracer, SetProblem
 from coterie.node.process.settings import start_problem
@@ -387,6 +387,7 @@ class ServiceServer(Actor[ServiceServerMessage]):
     def on_start(self) -> None:
         self._node.ask(Subscribe(self.ref, MAX_EVENTS, past=True))
         self._addresses = self._node.addresses()
+        self._report_mirror(why_no_mirror())
         threading.Thread(target=self._accept, name=f"{self.node}/processes-accept", daemon=True).start()
         self._wait_for_processes(FIRST_LINGER)
         if reservation.holds(self._directory):  # this node may end before the application has found it
@@ -497,10 +498,17 @@ class ServiceServer(Actor[ServiceServerMessage]):
                 if self._mirror is None:
                     self._mirror = Mirror()
                     cache.use_mirror(self._mirror)
+                    self._report_mirror("")
                 send_mirror(process.sock, self._mirror)
         except OSError as error:
             self.log.debug("a process reads the cache without shared memory: %s", error)
+            if self._mirror is None:
+                self._report_mirror(str(error))
         process.connection.close()
+
+    def _report_mirror(self, why_off: str) -> None:
+        if self._node.cache is not None and (cache := self._node.cache.actor):
+            cache.mirror_off = why_off
 
     def _number_reader(self, process: ServiceProcess) -> int | None:
         """Give a process a free number for its hits in the mirror, and return that."""

@@ -2,6 +2,8 @@
 
 import asyncio
 import os
+import subprocess
+import sys
 from types import SimpleNamespace
 
 import pytest
@@ -11,11 +13,13 @@ from coterie.actors.runtime import clock
 from coterie.mesh.cache.mirror import READERS, MirrorReader
 from coterie.node.ipc import mirror_access
 from coterie.sdk.link import innermost
+from tests.support.ports import free_entry
+from tests.support.processes.commands import CLUSTERCTL, Program
 from tests.support.processes.programs import output_of
 from tests.support.processes.services import ALONE
 from tests.support.waiting import TIMEOUT, eventually
 
-pytestmark = [pytest.mark.usefixtures("forked_nodes"), pytest.mark.skipif(not hasattr(os, "memfd_create"), reason="the mirror needs Linux")]
+pytestmark = [pytest.mark.usefixtures("forked_nodes"), pytest.mark.skipif(sys.platform != "linux", reason="the mirror needs Linux")]
 
 
 @pytest.fixture(scope="module")
@@ -171,3 +175,25 @@ print(clock_offsets() == before)
 @pytest.mark.skipif(os.getuid() != 0, reason="only root can change its user")
 def test_a_worker_that_has_changed_its_user_still_knows_its_clock(tmp_path):
     assert output_of(tmp_path, CHANGING_USER) == "True\n"
+
+
+IGNORES_SEALS = """
+import fcntl, sys
+from coterie import cli
+control = fcntl.fcntl
+fcntl.fcntl = lambda descriptor, command, *more: 0 if command == 1033 else control(descriptor, command, *more)
+cli.main(sys.argv[1:])
+"""
+
+
+def test_the_status_says_why_the_mirror_is_off(cluster, tmp_path):
+    assert cluster.status().cache.mirror_off == ""
+    node = Program(sys.executable, "-c", IGNORES_SEALS, "run", "--hosts", free_entry(), "--data", str(tmp_path))
+    try:
+        node.wait_line("is running", TIMEOUT)
+        subprocess.run([CLUSTERCTL, "probe", "ready", "--wait", "60s", "--data", tmp_path], check=True)
+        for command in "status", "cache":
+            shown = subprocess.check_output([CLUSTERCTL, command, "--data", tmp_path, "--output", "table"], text=True)
+            assert "doesn't enforce the seal" in " ".join(shown.split())
+    finally:
+        node.kill()

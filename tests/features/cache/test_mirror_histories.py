@@ -6,7 +6,6 @@ The same run has a planted bug: some reads ignore the mirror's lease. The check 
 import contextlib
 import itertools
 import math
-import os
 import random
 import signal
 import subprocess
@@ -28,7 +27,7 @@ from tests.support.ports import free_address
 from tests.support.processes.nodes import node_of, pause_process
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.long, pytest.mark.skipif(not hasattr(os, "memfd_create"), reason="the mirror needs Linux")]
+pytestmark = [pytest.mark.long, pytest.mark.skipif(sys.platform != "linux", reason="the mirror needs Linux")]
 
 WAIT = 60
 # `coterie run`, whose network fails while a file exists. Its local socket keeps working.

@@ -1,9 +1,11 @@
 """A reader of the mirror gets the present value, or is sent to the node."""
 
+import fcntl
 import math
 import mmap
 import os
 import random
+import sys
 import time
 from types import SimpleNamespace
 
@@ -18,9 +20,10 @@ from coterie.mesh.cache.actor import AwaitHandover, CacheActor, GetCacheStatus
 from coterie.mesh.cache.calls import Caller
 from coterie.mesh.cache.mirror import LARGEST_VALUE, LONGEST_LEASE, RING, Mirror, MirrorReader
 from coterie.mesh.cache.store import Store
+from coterie.node.ipc.mirror_access import why_no_mirror
 from coterie.sdk.shared.cache_client import CacheClient
 
-pytestmark = pytest.mark.skipif(not hasattr(os, "memfd_create"), reason="the mirror needs Linux")
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the mirror needs Linux")
 
 
 @pytest.fixture
@@ -181,3 +184,21 @@ def test_a_value_that_leaves_the_store_leaves_the_mirror(mirror, reader, removal
     assert reader.get("c", [b"k"], 0.0) is None
     mirror.renew(0.0, lambda: math.inf)
     assert reader.get("c", [b"k"], 0.0) is None
+
+
+def test_a_python_without_memfd_create_has_a_sealed_mirror(monkeypatch):
+    monkeypatch.delattr(os, "memfd_create", raising=False)
+    monkeypatch.delattr(fcntl, "F_ADD_SEALS", raising=False)
+    mirror = Mirror()
+    mirror.renew(0.0, lambda: math.inf)
+    mirror.put("c", b"key", b"value", math.inf)
+    assert MirrorReader(*mirror.descriptors, 0).get("c", [b"key"], 0.0) == [b"value"]
+    assert not any(map(os.get_inheritable, mirror.descriptors))
+    with pytest.raises(PermissionError):
+        os.pwrite(mirror.descriptors[0], b"x", 0)
+    mirror.close()
+
+
+def test_a_system_that_ignores_the_seal_has_no_mirror(monkeypatch):
+    monkeypatch.setattr(fcntl, "fcntl", lambda *_: 0)
+    assert "doesn't enforce the seal" in why_no_mirror()
