@@ -6,6 +6,7 @@ from typing import Annotated
 from pydantic import Field, TypeAdapter, ValidationError
 from pydantic_ai import ModelHTTPError, ToolDefinition
 from pydantic_ai.direct import model_request_stream
+from pydantic_ai.exceptions import ModelQuotaExceededError
 from pydantic_ai.messages import ModelMessage, ModelRequest, ModelResponse, TextPart, ToolCallPart, ToolReturnPart
 from pydantic_ai.messages import ModelMessagesTypeAdapter as Messages
 from pydantic_ai.models import ModelRequestParameters
@@ -16,6 +17,7 @@ from . import model
 
 INSTRUCTIONS = "Answer briefly."
 PROPOSED = "Nothing is paid yet. Press Approve to pay. Any other message drops this proposal."
+AFRESH = "The model has refused the earlier conversation, so it begins afresh.\n\n"
 LONGEST = 2000  # characters of a question, of a draft, and of a tool's result
 LARGEST = 40_000  # bytes of the messages of one exchange
 REMEMBERED = 10  # exchanges that the model gets. That many of the largest size must fit into its context
@@ -71,10 +73,14 @@ class Conversation(AsyncClusterActor[int]):
     messages = Rows[int, str]()  # for the model: pydantic-ai's JSON of each exchange
 
     async def answer(self, message_id: str, question: str) -> None:
+        await self._answer(message_id, question, is_outcome=False)
+
+    async def _answer(self, message_id: str, question: str, is_outcome: bool) -> None:
         exchange = Exchange(str(self.node.uuid("exchange")), question[:LONGEST])
         messages: list[ModelMessage] = [ModelRequest.user_text_prompt(exchange.question, instructions=INSTRUCTIONS)]
         failure = "I could not finish this answer."
         is_refused = False
+        first = self.state
         try:
             exchange.answer = await self._run(Draft(self.token, message_id, exchange), messages)
         except CallCancelled:
@@ -82,15 +88,17 @@ class Conversation(AsyncClusterActor[int]):
         except GaveUp:
             failure = "A service is not available. Ask again later."
         except Refused:
-            failure = "The model has refused this conversation, so it begins afresh."
+            failure = "The model has refused this request."
             is_refused = True
         if not exchange.answer:
             exchange = replace(exchange, answer=failure, proposal=None)
             messages.append(ModelResponse([TextPart(failure)]))
+        if self.state != first:
+            exchange = replace(exchange, answer=AFRESH + exchange.answer)
         self.exchanges.append(exchange)
-        number = self.messages.append(Messages.dump_json(messages).decode())
-        if is_refused:  # otherwise the model could refuse the next questions too
-            self.state = number
+        # A refused question would fail the next ones too. But the model must learn of a payment, or it proposes that again.
+        if is_outcome or not is_refused:
+            self.messages.append(Messages.dump_json(messages).decode())
 
     async def decide(self, message_id: str, exchange_id: str, approved: bool) -> None:
         latest = {exchange.id: exchange.proposal for _, exchange in await self.exchanges.items(reverse=True, limit=1)}
@@ -104,15 +112,24 @@ class Conversation(AsyncClusterActor[int]):
                 outcome = "Approved. " + await node.step("pay", model.pay, payment.to, payment.euros, idempotency_key=exchange_id)
             except (GaveUp, CallCancelled):
                 outcome = f"Approved. The payment {exchange_id} may have been made. Ask the bank before paying again."
-        await self.answer(message_id, outcome)  # stores the outcome, even if the model fails
+        await self._answer(message_id, outcome, is_outcome=True)  # stores the outcome, even if the model fails
 
     async def _run(self, draft: Draft, messages: list[ModelMessage]) -> str:
         """Add whole rounds to `messages`. Returns the answer, or "" if there is none."""
         rows = await self.messages.items(after=self.state, reverse=True, limit=REMEMBERED)
         earlier = [message for _, row in reversed(rows) for message in Messages.validate_json(row)]
+        node = self.node.using(give_up_after=PATIENCE)
         for number in range(ROUNDS):
             # A retry or a takeover gets the results of the finished steps, so it takes the same path.
-            stored = await self.node.using(give_up_after=PATIENCE).step(f"model {number}", self._request, draft, earlier + messages)
+            try:
+                stored = await node.step(f"model {number}", self._request, draft, earlier + messages)
+            except Refused:
+                if not earlier:
+                    raise
+                # The history is the cause only if the model accepts the same request without it.
+                stored = await node.step(f"model {number} afresh", self._request, draft, messages)
+                earlier = []
+                self.state = rows[0][0]
             (response,) = added = Messages.validate_json(stored)
             assert isinstance(response, ModelResponse)
             results = []
@@ -154,7 +171,8 @@ class Conversation(AsyncClusterActor[int]):
                     self._show(draft, stream.get().text or "")
                 return Messages.dump_json([stream.get()]).decode()
         except ModelHTTPError as error:
-            if error.status_code in (400, 413, 422):
+            # Some providers report an empty account with status 400, which a later retry can cure.
+            if error.status_code in (400, 413, 422) and not isinstance(error, ModelQuotaExceededError):
                 raise Refused(str(error)) from error
             raise
 

@@ -10,7 +10,7 @@ import time
 import uuid
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from typing import Annotated
 
 from fastapi import Body, FastAPI, Header, Path, Request, WebSocket, WebSocketDisconnect
@@ -20,7 +20,7 @@ from coterie import CoterieError, InvalidRequest, RowsReset
 
 from .agent import LONGEST, Conversation, Draft, Exchange, cluster
 
-STREAM_TIME = 15  # seconds, after which the browser connects again. So no stream keeps a server from stopping
+STREAM_TIME = 15  # seconds, after which the browser connects again. So no proxy closes a stream as idle
 
 
 @asynccontextmanager
@@ -72,14 +72,43 @@ async def history(key: Key) -> list[Exchange]:
     return [exchange for _, exchange in await rows.items()]  # doesn't wait for the running answer
 
 
+@dataclass
+class Running:
+    message_id: str  # for the stop button
+    question: str
+
+
+@dataclass
+class Progress:
+    running: Running | None = None
+    open_proposal: str | None = None  # the id of the exchange that a person can still approve or decline
+
+
+@app.get("/chats/{key}/progress")
+async def progress(key: Key) -> Progress:
+    """Read the mailbox, which has each message until its exchange is stored.
+
+    Drafts can't tell a new page about a slow tool, a retry, or a message that waits for a worker.
+    """
+    # This read comes first, so that no decision can finish unnoticed between the two.
+    if messages := (await cluster.actor_operator("chat").show(key=key))["messages"]:
+        message_id, *_, last = (argument["value"] for argument in messages[0]["arguments"])
+        if messages[0]["method"] == "decide":
+            return Progress(Running(message_id, "Approved." if last else "Declined."))
+        return Progress(Running(message_id, last))
+    rows = await cluster.actor_named("chat", Conversation, key=key).rows(Conversation.exchanges).items(reverse=True, limit=1)
+    return Progress(open_proposal=next((exchange.id for _, exchange in rows if exchange.proposal), None))
+
+
 @app.get("/chats/{key}/events")
 async def follow(key: Key, last_event_id: Annotated[str | None, Header()] = None) -> StreamingResponse:
-    return StreamingResponse(events(key, last_event_id), media_type="text/event-stream", headers={"Cache-Control": "no-store"})
+    headers = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}  # nginx would hold the events back
+    return StreamingResponse(events(key, last_event_id), media_type="text/event-stream", headers=headers)
 
 
 async def events(key: str, cursor: str | None) -> AsyncIterator[str]:
     """Send each stored exchange once. When this ends, the browser resumes on any host."""
-    yield "retry: 250\n\n"
+    yield "retry: 250\n"  # a blank line would end an event without an id, which clears the browser's last id
     end = time.monotonic() + STREAM_TIME
     with suppress(TimeoutError, CoterieError):
         try:

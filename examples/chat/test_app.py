@@ -1,18 +1,21 @@
 import asyncio
+import threading
 from collections.abc import AsyncIterator, Iterator
 from unittest.mock import Mock, create_autospec
 
 import pytest
 from httpx import ASGITransport, AsyncClient
 from pydantic_ai import ModelHTTPError
+from pydantic_ai.exceptions import ModelQuotaExceededError
 from pydantic_ai.messages import ModelMessage, ModelMessagesTypeAdapter, UserPromptPart
 from pydantic_ai.models.function import AgentInfo, DeltaToolCall, DeltaToolCalls, FunctionModel
 from pydantic_ai.models.test import TestModel
 
 from coterie.testing import LocalActor, in_memory
 
+from . import app as web
 from . import model
-from .agent import LARGEST, LONGEST, PATIENCE, REMEMBERED, Conversation, Draft, Exchange, Payment, cluster
+from .agent import AFRESH, LARGEST, LONGEST, PATIENCE, REMEMBERED, Conversation, Draft, Exchange, Payment, cluster
 from .app import app
 
 pytestmark = pytest.mark.anyio
@@ -124,6 +127,25 @@ async def test_a_double_click_pays_once(client: AsyncClient, pay: Mock) -> None:
     pay.assert_called_once_with("Bob", 5, idempotency_key=proposed.id)
 
 
+async def test_a_new_page_learns_of_a_running_payment_and_offers_no_decision(client: AsyncClient, pay: Mock) -> None:
+    assert (await client.get("/chats/ada/progress")).json() == {"running": None, "open_proposal": None}
+    await client.post("/chats/ada", json={"question": "Pay 5 to Bob"})
+    proposed = await first_exchange()
+    assert (await client.get("/chats/ada/progress")).json() == {"running": None, "open_proposal": proposed.id}
+    may_finish = threading.Event()
+    pay.side_effect = lambda *_, **__: str(may_finish.wait(60))
+    await client.post("/chats/ada/decision", json={"exchange_id": proposed.id, "approved": True})
+    progress = (await client.get("/chats/ada/progress")).json()
+    may_finish.set()
+    assert (progress["running"]["question"], progress["open_proposal"]) == ("Approved.", None)
+
+
+async def test_a_quiet_stream_is_not_buffered_and_keeps_the_last_id(client: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(web, "STREAM_TIME", 0)
+    response = await client.get("/chats/ada/events")
+    assert (response.headers["X-Accel-Buffering"], response.text) == ("no", "retry: 250\n")
+
+
 Chat = LocalActor[int]
 
 
@@ -222,17 +244,55 @@ def test_a_confused_model_blocks_no_conversation(chat: Chat, monkeypatch: pytest
     assert (stored.answer, stored.proposal) == ("I could not finish this answer.", None)
 
 
-def test_the_model_gets_the_latest_exchanges_since_a_refusal(chat: Chat, monkeypatch: pytest.MonkeyPatch) -> None:
+class NoCredit(ModelHTTPError, ModelQuotaExceededError):
+    """Anthropic reports an empty account with status 400."""
+
+
+@pytest.fixture
+def refusals(monkeypatch: pytest.MonkeyPatch) -> dict[str, Exception]:
+    """A model that repeats all questions, unless one of them has an error here."""
+    refusals: dict[str, Exception] = {}
+
     async def respond(messages: list[ModelMessage], info: AgentInfo) -> AsyncIterator[str]:
         prompts = [str(part.content) for message in messages for part in message.parts if isinstance(part, UserPromptPart)]
-        if "forbidden" in prompts:
-            raise ModelHTTPError(400, "test")
+        for prompt in refusals.keys() & prompts:
+            raise refusals[prompt]
         yield " ".join(prompts)
 
     monkeypatch.setattr(model, "MODEL", FunctionModel(stream_function=respond))
+    return refusals
+
+
+def test_the_model_gets_the_latest_exchanges_since_it_refused_the_history(chat: Chat, refusals: dict[str, Exception]) -> None:
     questions = [str(number) for number in range(REMEMBERED + 2)]
     for question in questions:
         say(chat, question)
     assert latest(chat).answer.split() == questions[1:]
+    refusals[questions[-1]] = ModelHTTPError(400, "test")
+    assert [say(chat, question).answer for question in "ab"] == [f"{AFRESH}a", "a b"]
+
+
+def test_a_refusal_that_the_history_has_not_caused_keeps_the_memory(chat: Chat, refusals: dict[str, Exception]) -> None:
+    refusals["forbidden"] = ModelHTTPError(400, "test")
+    say(chat, "a")
     assert "refused" in say(chat, "forbidden").answer
-    assert [say(chat, question).answer for question in "ab"] == ["a", "a b"]
+    assert say(chat, "b").answer == "a b"
+
+
+def test_a_question_waits_for_new_credit_and_keeps_the_memory(chat: Chat, refusals: dict[str, Exception]) -> None:
+    say(chat, "a")
+    refusals["b"] = NoCredit(400, "test")
+    with pytest.raises(NoCredit):
+        say(chat, "b")
+    refusals.clear()
+    chat.advance("1m")
+    assert latest(chat).answer == "a b"
+
+
+def test_the_model_learns_of_a_payment_even_if_it_refuses_to_comment(chat: Chat, pay: Mock, request: pytest.FixtureRequest) -> None:
+    proposed = say(chat, "Pay 5 to Bob")
+    refusals = request.getfixturevalue("refusals")
+    refusals["Approved. Paid."] = ModelHTTPError(400, "test")
+    chat.tell(Conversation.decide, "id", proposed.id, True)
+    refusals.clear()
+    assert say(chat, "Done?").answer == "Pay 5 to Bob Approved. Paid. Done?"

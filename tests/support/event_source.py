@@ -22,12 +22,13 @@ class EventSource:
             response = connection.getresponse()
             assert response.status == 200, "a browser would not connect again"
             fields: dict[str, str] = {}
+            latest_id = ""  # By the HTML standard, each connection begins without one.
             for line in response:
                 if line != b"\n":
                     name, _, value = line.decode().partition(":")
                     fields[name] = value.strip()
                     continue
-                self._last_id = fields.get("id", self._last_id)
+                self._last_id = latest_id = fields.get("id", latest_id)
                 if "data" in fields:
                     yield fields.get("event", "message"), json.loads(fields["data"])
                 fields = {}

@@ -127,6 +127,45 @@ def test_the_page_of_the_chat_drops_the_unfinished_answer_after_a_takeover(start
 
 
 @pytest.mark.long
+@pytest.mark.skipif(CHROMIUM is None, reason="needs Chromium")
+def test_the_page_of_the_chat_shows_unfinished_work_after_a_reload(start: Callable[..., Program], tmp_path: Path) -> None:
+    port = free_port()
+    web = start("COTERIE_WORKER=false", sys.executable, "-m", "uvicorn", "examples.chat.app:app", "--port", str(port))
+    web.wait_line("Uvicorn running on", TIMEOUT)
+    with contextlib.closing(Browser(tmp_path / "profile")) as browser:
+
+        def reload() -> None:
+            browser.open("about:blank")
+            browser.open(f"http://127.0.0.1:{port}/?key=ada")
+            eventually(lambda: browser.run("document.querySelector('#status')?.textContent === ''"), "the page is connected", TIMEOUT)
+
+        def buttons() -> object:
+            return browser.run("[...document.querySelectorAll('button')].filter(b => b.checkVisibility()).map(b => b.id)")
+
+        reload()
+        send(browser, "Pay 5 to Bob")
+        browser.wait_for("Pay 5 to Bob", "#draft", TIMEOUT)
+        reload()
+        browser.wait_for("Pay 5 to Bob", "#draft", TIMEOUT)
+        assert buttons() == ["send", "stop"]
+
+        worker = start("CHAT_PAUSE=0", CLUSTERCTL, "worker", "examples.chat.app:cluster")
+        eventually(lambda: buttons() == ["approve", "decline", "send"], "the page offers the proposal", TIMEOUT)
+        worker.process.terminate()
+        worker.process.wait(TIMEOUT)
+        browser.run("document.querySelector('#approve').click()")
+        browser.wait_for("Approved.", "#draft", TIMEOUT)
+        reload()
+        browser.wait_for("Approved.", "#draft", TIMEOUT)
+        browser.wait_for("Pay 5 to Bob", "#history", TIMEOUT)
+        assert buttons() == ["send", "stop"]
+
+        start("CHAT_PAUSE=0", CLUSTERCTL, "worker", "examples.chat.app:cluster")
+        browser.wait_for("Approved. Paid 5 € to Bob.", "#history", TIMEOUT)
+        assert buttons() == ["send"]
+
+
+@pytest.mark.long
 def test_a_browser_resumes_by_last_event_id_after_its_host_is_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ports = {host: free_port() for host in "abc"}
     monkeypatch.setenv("COTERIE_HOSTS", ",".join(free_entry() for _ in ports))
