@@ -176,7 +176,10 @@ class VersionMismatch(CoterieError):
 
 
 class Unreachable(CoterieError):
-    """The address did not answer within the deadline."""
+    """The address did not answer within the deadline.
+
+    Followers, watches and listeners also raise this when they would keep uvicorn from stopping.
+    """
 
 
 class AccessDenied(CoterieError):

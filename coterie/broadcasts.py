@@ -9,11 +9,12 @@ from typing import Any, Final, Generic, Self, TypeVar
 
 import pykka
 
-from coterie.actors.errors import InvalidRequest, UndecodablePayload
+from coterie.actors.errors import CoterieError, InvalidRequest, UndecodablePayload
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.arguments import whole
 from coterie.actors.runtime.durations import LONGEST, Duration, seconds
 from coterie.actors.runtime.timeouts import time_limit
+from coterie.sdk.calls import shutdown
 from coterie.sdk.calls.actor_call import warn_of_bypass
 from coterie.sdk.futures import resolved
 from coterie.sdk.link import first_call
@@ -54,6 +55,7 @@ class _ListenerBase(Generic[T]):
         self._registered: LightFuture[None] | None = None
         self._failures = Repeats(FAILURES_EVERY)
         self._finalizer = weakref.finalize(self, self._inbox.hub.abandoned.append, (self.name, self._inbox))
+        shutdown.end_with_server(self)
 
     @property
     def missed(self) -> int:
@@ -73,6 +75,9 @@ class _ListenerBase(Generic[T]):
         """Stop listening, and end any loop over the messages. Any thread may call this."""
         self._finalizer.detach()
         self._inbox.close(self.name)
+
+    def _interrupt(self, error: CoterieError) -> None:
+        self._inbox.end(error)
 
     def _register(self) -> LightFuture[None]:
         if self._registered is None:

@@ -20,6 +20,7 @@ from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.arguments import if_valid, plain, whole
 from coterie.actors.runtime.durations import Duration, seconds
 from coterie.proto.packing import pack
+from coterie.sdk.calls import shutdown
 from coterie.sdk.futures import AsyncStream, resolved
 from coterie.sdk.link import first_call
 from coterie.sdk.link.batching import Batcher
@@ -198,7 +199,7 @@ class Map(_Requests[T]):
 
     def watch(self) -> Watch[T]:
         """Return the map and then its changes, as an iterator. See `Watch`."""
-        return Watch(self._copied())
+        return shutdown.end_with_server(Watch(self._copied()))
 
     def _change(self, command: commands.PutKey | commands.Delete, timeout: Duration | None) -> int:
         revision = self._revision(command.key, first_call.within(timeout, self._node).ask(request(command, to_seconds(timeout))).result)
@@ -271,7 +272,7 @@ class AsyncMap(_Requests[T]):
         """
 
         async def opened() -> Watch[T]:
-            return Watch(self._copied())
+            return shutdown.end_with_server(Watch(self._copied()))
 
         return AsyncStream(opened)
 

@@ -22,6 +22,7 @@ import msgpack
 import pykka
 
 from coterie.actors.errors import (
+    CoterieError,
     Indeterminate,
     InvalidRequest,
     NoQuorum,
@@ -38,6 +39,7 @@ from coterie.actors.runtime.arguments import plain
 from coterie.actors.runtime.durations import Duration, seconds
 from coterie.proto.packing import pack
 from coterie.sdk.accepted import Write
+from coterie.sdk.calls import shutdown
 from coterie.sdk.futures import resolved, waker
 from coterie.sdk.link import Link, first_call
 from coterie.sdk.payloads import decoder, encoder
@@ -227,7 +229,7 @@ class Store(_Requests[T]):
         Raises:
             TimeoutError: The key had no value within `timeout`. None waits without a limit.
         """
-        if found := self.watch([key]).get(timeout):
+        if found := StoreWatch(self, [key], every=False).get(timeout):
             return found[-1][1]
         with self._in_time(key, timeout):
             if late := self.get_many([key], timeout=LEADER_PATIENCE):  # a short timeout may end before the first answer
@@ -240,7 +242,7 @@ class Store(_Requests[T]):
         Args:
             every: Also report values that a later put has replaced, if the node still remembers them.
         """
-        return StoreWatch(self, keys, every)
+        return shutdown.end_with_server(StoreWatch(self, keys, every))
 
     def group(self, key: str, ttl: Duration | None = None, *, closed_ttl: Duration | None = None) -> Group[T]:
         """Return the group that collects parts under a key. See `Group`.
@@ -301,7 +303,7 @@ class AsyncStore(_Requests[T]):
 
     async def wait(self, key: str, timeout: Duration | None = None) -> T:
         """Return the value of a key as soon as it has one. See `Store.wait`."""
-        if found := await self.watch([key]).get(timeout):
+        if found := await AsyncStoreWatch(self, [key], every=False).get(timeout):
             return found[-1][1]
         with self._in_time(key, timeout):
             if late := await self.get_many([key], timeout=LEADER_PATIENCE):
@@ -310,7 +312,9 @@ class AsyncStore(_Requests[T]):
 
     def watch(self, keys: Iterable[str] = (), *, every: bool = False) -> AsyncStoreWatch[T]:
         """Follow the values of some keys. See `Store.watch`."""
-        return AsyncStoreWatch(self, keys, every)
+        watch = AsyncStoreWatch(self, keys, every)
+        shutdown.end_with_server(watch._watch)
+        return watch
 
     def group(self, key: str, ttl: Duration | None = None, *, closed_ttl: Duration | None = None) -> AsyncGroup[T]:
         """Return the group that collects parts under a key. See `Store.group`."""
@@ -341,6 +345,7 @@ class StoreWatch(Generic[T]):
         self._events: queue.SimpleQueue[tuple[list[str], LightFuture | None]] = green.new_queue()
         self._ask_at = -math.inf
         self._unasked: list[str] = []
+        self._interruption: CoterieError | None = None  # The next `get` raises this once.
         self._bell = green.Bell()
         self._wake: Callable[[], object] = self._bell.ring  # an event loop that waits for `_events` replaces it
         self.add(keys)
@@ -367,12 +372,19 @@ class StoreWatch(Generic[T]):
             if found or self._is_over(until):
                 return found
 
+    def _interrupt(self, error: CoterieError) -> None:
+        self._interruption = error
+        self._wake()
+
     def _notify(self, keys: list[str], answer: LightFuture | None) -> None:
         self._events.put((keys, answer))
         self._wake()
 
     def _prepare(self, until: float) -> float:
         """Send the requests that are due. Returns the seconds to wait for an event."""
+        if (error := self._interruption) is not None:
+            self._interruption = None
+            raise error
         now = time.monotonic()
         if self._unasked and now >= self._ask_at and self._events.empty():
             first_call.within_wait(until - now, self._ask)

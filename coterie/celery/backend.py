@@ -17,6 +17,7 @@ from celery.result import AsyncResult, ResultSet
 from coterie.celery import chords, outages
 from coterie.celery.callbacks import Callbacks
 from coterie.celery.storage import HELD_RESULT, Storage, Unstored
+from coterie.sdk.calls.shutdown import outlast_server
 from coterie.sdk.link.first_call import LEAST_WAIT
 from coterie.stores import StoreWatch
 from coterie.taskqueue.tasks import deferred
@@ -84,7 +85,7 @@ class Backend(Storage):
             return
         outages.start(timeout)
         deferred.send_all()  # a batch may still hold the message
-        watch = self.store().watch(waiting, every=on_message is not None)
+        watch = outlast_server(self.store().watch(waiting, every=on_message is not None))
         for found in self._news(watch, waiting, timeout, interval or 0.5, on_interval):
             latest = {}
             for key, content in found:

@@ -16,6 +16,7 @@ from celery import states
 
 from coterie.actors.host_process import forks, green
 from coterie.celery.storage import Storage
+from coterie.sdk.calls.shutdown import outlast_server
 from coterie.stores import StoreWatch
 
 LOG: Final = logging.getLogger("coterie.celery")
@@ -63,7 +64,7 @@ class Callbacks:
         if self._watch is not None:
             self._watch.add(keys)
         elif keys:
-            self._watch = self._backend.store().watch(keys)
+            self._watch = outlast_server(self._backend.store().watch(keys))
             try:
                 self._follow(self._watch)
             finally:

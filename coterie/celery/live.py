@@ -25,6 +25,7 @@ from coterie.broadcasts import Listener
 from coterie.celery.envelope import Incoming
 from coterie.cluster import Cluster, broadcasts_of
 from coterie.mesh.broadcasts.messages import MAX_MESSAGE
+from coterie.sdk.calls.shutdown import outlast_server
 from coterie.state.messages import random_id
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 from coterie.transport.logs import Log
@@ -140,7 +141,7 @@ class LiveQueue:
         names = {name for route in self.routes for name in route.names}
         self._stop(self._listeners.keys() - names)
         for name in names - self._listeners.keys():
-            listener = self._listeners[name] = self._cluster.listen(name, bytes, capacity=CAPACITY)
+            listener = self._listeners[name] = outlast_server(self._cluster.listen(name, bytes, capacity=CAPACITY))
             forks.own_thread("coterie/celery", lambda listener=listener: self._read(listener)).start()  # type: ignore[misc]
 
     @property

@@ -20,6 +20,7 @@ from kombu.utils.functional import maybe_list
 from coterie.actors.errors import CoterieError, DiskFull, InvalidRequest, Overloaded
 from coterie.cluster import Cluster
 from coterie.maps import Change, Put, Snapshot, Watch
+from coterie.sdk.calls.shutdown import outlast_server
 from coterie.state.commands import Delete, encode
 from coterie.state.messages import MAX_BATCH, random_id, request_encoded
 
@@ -72,7 +73,7 @@ class Revokes:
     def refresh(self) -> None:
         """Take over the changes of the map. Only the first call waits for the cluster."""
         if self._watch is None or self._watch._ended:
-            self._watch = self._map.watch()
+            self._watch = outlast_server(self._map.watch())
         for change in self._watch._drain():
             self._apply(change)
 

@@ -89,6 +89,7 @@ class ClassHost(HandlerActor):
         self.handler_function = definition.cls.__qualname__
         self.each = "cluster"  # type: ignore[assignment]
         self.start_at = offer.start_at
+        self.grace = offer.grace
         super().__init__()
         self.actor_inbox.answer = self._answer_message  # type: ignore[attr-defined]
         self.created: LightFuture[None] = LightFuture()

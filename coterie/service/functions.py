@@ -29,7 +29,7 @@ from coterie.sdk.calls.origins import Origins
 from coterie.sdk.calls.signatures import is_redefinition, name_of
 from coterie.sdk.link import Link, child_role, in_thread
 from coterie.service import unstarted
-from coterie.service.registration import Registration, check_arguments, is_actor_class
+from coterie.service.registration import Registration, check_arguments, grace_of, is_actor_class
 from coterie.taskqueue.tasks.worker_settings import WorkerSettings
 from coterie.transport.logs import Log
 
@@ -390,6 +390,11 @@ class Functions:
     def busy(self) -> bool:
         """Whether this process runs functions that another process would take over."""
         return self._runner is not None or self.receivers.takes_turns
+
+    def grace_of(self, actor: str) -> float | None:
+        """Return the `grace` of a class in seconds, or None if this object lacks it."""
+        message = self.actors.get(actor)
+        return self.receivers.grace_of_class(actor) if message is None else grace_of(message)
 
     def leave(self) -> None:
         """Stop taking runs and attempts, and begin their grace periods."""

@@ -98,6 +98,9 @@ class Registration:
     def has_class(self, name: str) -> bool:
         return any(host.actor_ref.is_alive() for host in self._hosts.get(name, ()))
 
+    def grace_of_class(self, name: str) -> float | None:
+        return max((host.grace for host in self._hosts.get(name, ())), default=None)
+
     def types_for(self, topic: str) -> list[object]:
         """Return the types into which this process decodes the records of a topic."""
         readers = (*self.topics.values(), *(function for function, _ in tuple(self._actors.values())))
@@ -130,7 +133,7 @@ class Registration:
         check_arguments(message)
         if is_actor_class(message.ref):
             return self._add_class(message, ref, succeeded()).registered
-        return self._add_instance(ActorFunction(message, self._loop, _grace_of(message)), ref)
+        return self._add_instance(ActorFunction(message, self._loop, grace_of(message)), ref)
 
     def start_classes(self, messages: Iterable[RegisterHandler]) -> None:
         """Register decorated classes, and wait only for those with topics."""
@@ -463,7 +466,7 @@ def check_arguments(message: RegisterHandler) -> None:
             raise InvalidRequest(f"{option} is an option of a class; register the class, or use the node's repl_attempts and repl_retry")
 
 
-def _grace_of(message: RegisterHandler) -> float:
+def grace_of(message: RegisterHandler) -> float:
     try:
         return GRACE if message.grace is None else min(seconds(message.grace), LONGEST)
     except ValueError as error:

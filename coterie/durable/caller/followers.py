@@ -12,7 +12,7 @@ from typing import Generic, Self
 
 import pykka
 
-from coterie.actors.errors import InvalidRequest
+from coterie.actors.errors import CoterieError, InvalidRequest
 from coterie.actors.host_process import forks
 from coterie.actors.runtime import LightFuture, clock
 from coterie.actors.runtime.durations import LONGEST, Duration, seconds
@@ -21,6 +21,7 @@ from coterie.durable.caller.sending import is_known
 from coterie.durable.following import reading
 from coterie.durable.following.positions import Position, T_co
 from coterie.durable.following.shared_reads import Outcome, resolve
+from coterie.sdk.calls import shutdown
 from coterie.sdk.link import Link, first_call
 
 
@@ -33,6 +34,8 @@ class _Follower(Generic[T_co]):
         self._asked_at = 0.0
         self._forks = forks.count  # This field holds the process's count of forks from when `_read` began.
         self._is_closed = False
+        self._interruption: CoterieError | None = None  # The next read raises this once.
+        shutdown.end_with_server(self, position.party.actor)
 
     def close(self) -> None:
         """End any loop over this follower, even one that waits. Any thread may call this."""
@@ -40,9 +43,21 @@ class _Follower(Generic[T_co]):
         if (read := self._read) is not None:
             resolve(read, None)
 
+    def _interrupt(self, error: CoterieError) -> None:
+        read = self._read
+        self._interruption = error
+        if read is not None:
+            resolve(read, error)
+
+    def _may_pop(self) -> bool:
+        return self._position.has_item and self._interruption is None
+
     def _advance(self) -> LightFuture[Outcome] | None:
         """Return what to wait for, or None once it has an item or is closed."""
         forks.notice()
+        if (error := self._interruption) is not None and not self._is_closed:
+            self._interruption = self._read = None
+            raise error
         while not (self._position.has_item or self._is_closed):
             if self._link is None:
                 self._link = first_call.within(self._position.timeout, self._connect)
@@ -108,7 +123,7 @@ class Follower(_Follower[T_co]):
         return self
 
     def __next__(self) -> T_co:
-        while not self._position.has_item and (read := self._advance()) is not None:
+        while not self._may_pop() and (read := self._advance()) is not None:
             read.get()
         if self._is_closed:
             raise StopIteration
@@ -152,7 +167,7 @@ class AsyncFollower(_Follower[T_co]):
         return self
 
     async def __anext__(self) -> T_co:
-        while not self._position.has_item and (read := self._advance()) is not None:
+        while not self._may_pop() and (read := self._advance()) is not None:
             await read
         if self._is_closed:
             raise StopAsyncIteration

@@ -14,11 +14,13 @@ import inspect
 import signal
 import sys
 import threading
+import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, TypeVar
 
+from coterie.actors.errors import CoterieError, Unreachable
 from coterie.actors.host_process import forks, late_threads
 from coterie.actors.host_process.patches import patching
 from coterie.actors.runtime import run_in_thread
@@ -26,6 +28,8 @@ from coterie.sdk.link import ending, masters
 
 JOIN_PATIENCE: Final = 5.0  # seconds that the hand-over waits for the threads that Python joins, which may work for a function
 THREAD_CHECK: Final = 0.1  # seconds between checks whether the application's threads have ended
+STREAM_GRACE: Final = 10.0  # Streams get the default `grace`, in seconds, unless they follow an actor whose class this process has.
+STREAM_CHECK: Final = 0.1  # A stopping server checks its streams at this interval, in seconds.
 POOL_MODULES: Final = ("concurrent.futures.thread", "concurrent.futures.process")
 
 _threading: Final[Any] = threading  # for its private names
@@ -47,8 +51,22 @@ class Stoppable(Protocol):
 
     def release(self) -> None: ...
 
+    def grace_of(self, actor: str) -> float | None: ...
+
+
+class Endless(Protocol):
+    """A follower, a watch or a listener, which may keep a request open for ever."""
+
+    def _interrupt(self, error: CoterieError) -> None:
+        """Let the reader raise the error. Any thread may call this."""
+
+
+_Endless = TypeVar("_Endless", bound=Endless)
 
 _watched: Final[weakref.WeakSet[Stoppable]] = weakref.WeakSet()
+# This maps each stream of the application to the name of the actor that it follows, or to "".
+_streams: Final[weakref.WeakKeyDictionary[Endless, str]] = weakref.WeakKeyDictionary()
+forks.reset_after_fork(_streams.clear)
 
 
 def prepare() -> None:
@@ -208,6 +226,42 @@ def watch_server() -> None:
         _watch_uvicorn(server)
 
 
+def end_with_server(stream: _Endless, actor: str = "") -> _Endless:
+    """Keep a stream from holding up the stop of uvicorn, and return it."""
+    _streams[stream] = actor
+    watch_server()
+    return stream
+
+
+def outlast_server(stream: _Endless) -> _Endless:
+    """Undo `end_with_server` for a stream that serves coterie itself, and return it."""
+    _streams.pop(stream, None)
+    return stream
+
+
+async def _end_streams(requests: Collection[object]) -> None:
+    """Interrupt each stream whose grace has passed, until no request is open.
+
+    It repeats that, because a request may read again, or open another stream.
+    """
+    import asyncio
+
+    began = time.monotonic()
+    while requests:
+        grace_of = functools.cache(_grace_of)  # Thousands of streams may follow one class.
+        for reference in _streams.keyrefs():
+            if (stream := reference()) is not None and time.monotonic() - began >= grace_of(_streams.get(stream, "")):
+                stream._interrupt(
+                    Unreachable("this process's web server is stopping; end the response, so that its client resumes elsewhere")
+                )
+        await asyncio.sleep(STREAM_CHECK)
+
+
+def _grace_of(actor: str) -> float:
+    graces = (functions.grace_of(actor) for functions in tuple(_watched))
+    return max((grace for grace in graces if grace is not None), default=STREAM_GRACE)
+
+
 @functools.cache
 @patching("uvicorn.Server.shutdown", "functions get no grace period when uvicorn stops")
 def _watch_uvicorn(server: Any) -> None:
@@ -219,15 +273,30 @@ def _watch_uvicorn(server: Any) -> None:
 
     @functools.wraps(shutdown)
     async def stop(self: Any, *args: object, **kwargs: Any) -> None:
+        import asyncio
+
         from coterie.sdk.futures import resolved
 
-        await shutdown(self, *args, **kwargs)
-        # A program may also stop a server of its own and go on, and a node in a thread has one.
-        ends = getattr(self, "_captured_signals", None) or self.config.limit_max_requests is not None
-        if ends and threading.current_thread() is threading.main_thread():
+        # uvicorn waits for its open requests before it ends the lifespan, in which the cluster would end their streams.
+        requests = getattr(getattr(self, "server_state", None), "tasks", ())
+        ending_streams = asyncio.create_task(_end_streams(requests if _ends_process(self) else ()))
+        try:
+            await shutdown(self, *args, **kwargs)
+        finally:
+            ending_streams.cancel()
+        if _ends_process(self):
             masters.uvicorn_has_stopped(self)
             await resolved(run_in_thread("coterie/exit", lambda: _end(_drain())))
             if signal.SIGTERM in getattr(self, "_captured_signals", ()):  # no exit handler will run
                 await resolved(run_in_thread("coterie/exit", ending.tell_nodes))
 
     server.shutdown = stop
+
+
+def _ends_process(server: Any) -> bool:
+    """Return whether the process ends with this uvicorn server.
+
+    A program may also stop a server of its own and go on, and a node in a thread has one.
+    """
+    ends = getattr(server, "_captured_signals", None) or server.config.limit_max_requests is not None
+    return bool(ends) and threading.current_thread() is threading.main_thread()

@@ -318,6 +318,10 @@ class Watch(Iterator[Change[T]], Generic[T]):
         self._wake()
         return True
 
+    def _interrupt(self, error: BaseException) -> None:
+        if not self._ended:
+            self._refuse(error)
+
     def _refuse(self, error: BaseException) -> None:
         """End the watch with an error for its reader."""
         self._error = error

@@ -1,0 +1,115 @@
+"""Browsers that follow something don't keep uvicorn from stopping."""
+
+import contextlib
+import os
+import signal
+import sys
+
+import httpx
+
+from tests.support.ports import free_entry, free_port
+from tests.support.processes.commands import Program
+from tests.support.processes.nodes import node_of
+
+TIMEOUT = 60.0
+APP = """
+import asyncio, contextlib, pathlib
+from fastapi import FastAPI
+from fastapi.responses import StreamingResponse
+from coterie import AsyncCluster, Cluster, ClusterActor, Rows, Unreachable
+from coterie.sdk.calls import shutdown
+
+shutdown.STREAM_GRACE = 0.2
+cluster, blocking = AsyncCluster.from_env(), Cluster.from_env(worker=False)
+
+@cluster.actor(name="brief", each="key", grace=0.2)
+class Brief(ClusterActor[int]):
+    lines = Rows[int, str]()
+
+class Patient(ClusterActor[int]):
+    def add(self) -> None:
+        self.state += 1
+
+@contextlib.asynccontextmanager
+async def lifespan(app):
+    async with cluster:
+        await cluster.register(Patient, name="patient", each="key", grace="1h")
+        with blocking:
+            yield
+
+app = FastAPI(lifespan=lifespan)
+
+async def values(watch):
+    while True:
+        yield await watch.get()
+
+STREAMS = {
+    "state": lambda: cluster.actor_named("brief", Brief, key=1).watch(),
+    "rows": lambda: cluster.actor_named("brief", Brief, key=1).rows(Brief.lines).follow(),
+    "map": lambda: cluster.map("flags").watch(),
+    "store": lambda: values(cluster.store("results").watch(["a"])),
+    "broadcasts": lambda: cluster.listen("news"),
+}
+
+@app.get("/thread")
+def in_thread():
+    def lines():
+        yield "open\\n"
+        try:
+            for _ in blocking.actor_named("brief", Brief, key=1).watch():
+                pass
+        except Unreachable as error:
+            yield f"{error}\\n"
+    return StreamingResponse(lines())
+
+@app.get("/patient")
+async def within_its_grace():
+    async def lines():
+        address = cluster.actor_named("patient", Patient, key=1)
+        async for state in address.watch():
+            yield f"{state}\\n"
+            if state:
+                return
+            while not pathlib.Path("go").exists():
+                await asyncio.sleep(0.01)
+            await address.tell(Patient.add)
+    return StreamingResponse(lines())
+
+@app.get("/{kind}")
+async def in_loop(kind: str):
+    async def lines():
+        yield "open\\n"
+        try:
+            async for _ in STREAMS[kind]():
+                pass
+        except Unreachable as error:
+            yield f"{error}\\n"
+    return StreamingResponse(lines())
+"""
+
+
+def test_each_kind_of_stream_ends_with_an_error_after_its_grace(tmp_path):
+    (tmp_path / "app.py").write_text(APP)
+    port = free_port()
+    variables = f"COTERIE_HOSTS={free_entry()}", f"COTERIE_DATA={tmp_path / 'data'}"
+    web = Program("env", *variables, sys.executable, "-m", "uvicorn", "app:app", "--port", str(port), cwd=tmp_path)
+    try:
+        web.wait_line("Uvicorn running on", TIMEOUT)
+        with contextlib.ExitStack() as stack:
+            client = stack.enter_context(httpx.Client(base_url=f"http://127.0.0.1:{port}", trust_env=False, timeout=TIMEOUT))
+            kinds = "state", "rows", "map", "store", "broadcasts", "thread", "patient"
+            *streams, patient = (stack.enter_context(client.stream("GET", kind)).iter_lines() for kind in kinds)
+            assert [next(each) for each in (*streams, patient)] == ["open"] * len(streams) + ["0"]
+            web.process.terminate()
+            for each in streams:
+                (last,) = each
+                assert "web server is stopping" in last
+            (tmp_path / "go").touch()
+            assert list(patient) == ["1"]
+        web.wait_line("Application shutdown complete", TIMEOUT)
+        web.process.wait(TIMEOUT)
+        assert "Traceback" not in web.text
+    finally:
+        web.kill()
+        if node := node_of(tmp_path / "data"):
+            os.kill(node, signal.SIGKILL)
