@@ -131,7 +131,7 @@ def authority_of(chain: list[x509.Certificate], ca: bytes) -> x509.Certificate |
 
 
 def issuers_of(settings: TlsSettings, chain: list[x509.Certificate], ca: bytes, role: TlsRole) -> tuple[Issuer, ...]:
-    """Return the CAs above a certificate, from its issuer to the last one in the files.
+    """Return the CAs above a certificate, beginning with its issuer.
 
     Like OpenSSL, this prefers the certificates in `ca`, and never returns from them to those of `chain`.
     """

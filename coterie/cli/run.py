@@ -328,7 +328,7 @@ def stop_signals(over: threading.Event, manager: ServiceManager, log: Log) -> It
 
 
 def _leave_to_listener(number: int, frame: object) -> None:
-    """Do nothing. Python writes to the wake-up descriptor only for signals with a handler."""
+    """Make Python write the signal to the wake-up descriptor."""
 
 
 def _is_service(manager: ServiceManager) -> bool:
