@@ -9,8 +9,8 @@ LOWEST := build/lowest
 NEWEST := build/newest
 COMPOSE := build/compose
 SEAWEEDFS := build/seaweedfs
-# The tests of actors, values and tasks that `make newest` chooses from, and the packages that they import.
-NEWEST_TESTS := tests/unit/durable tests/unit/sdk tests/unit/taskqueue tests/features/actors tests/features/tasks
+# The tests of actors, values, tasks and the mirror that `make newest` chooses from, and the packages that they import.
+NEWEST_TESTS := tests/unit/durable tests/unit/mesh/cache/test_cache_mirror.py tests/unit/sdk tests/unit/taskqueue tests/features/actors tests/features/tasks
 NEWEST_PACKAGES := django freezegun gevent httpx hypothesis numpy pytest pytest-timeout pytest-xdist sqlmodel
 # Tests that try many seeds or examples run a quarter of them.
 PYTEST := COTERIE_TEST_CAMPAIGNS=short $(BIN)/python -m pytest
