@@ -71,7 +71,8 @@ class StatefulActor(Generic[S]):
     def delete_key(self) -> None:
         """Delete this key's state, rows and timers, together with the current message.
 
-        Later messages find the first state. Raises InvalidRequest in an actor without keys.
+        Later messages find the first state. The call's later changes of state, rows and timers are dropped too, with a warning in the log.
+        Raises InvalidRequest in an actor without keys.
         """
         open_call(vars(self)["actor_inbox"], "delete_key").delete_key()
 

@@ -135,6 +135,8 @@ class ActorCall:
         self.open_names: set[tuple[str, str]] = set()  # The kinds and names of the node waits in which a coroutine's tasks are.
         self.signals: set[str] = set()  # The names of the signals that the method has got.
         self.deletes = False
+        self.glimpse_state: Callable[[], bytes] = bytes  # This function encodes the current state of a key.
+        self._deleted_state: bytes | None = None  # The glimpse from `delete_key`, until `check_deleted_state` has compared it.
         self.rows: CallRows | None = None  # The call's access to rows. It is set only for a key whose class declares rows.
         self.actor_class = actor_class
         self.inbox = inbox
@@ -171,6 +173,8 @@ class ActorCall:
         with self._lock:
             self._refuse_if_failed("its changes of the state are undone")
             vars(actor)["state"] = state
+            if self._deleted_state is not None:  # An assignment is lost even if it repeats the deleted value.
+                self._deleted_state = b""
         if self._stage is _Stage.SUCCEEDED:
             warn_of_late_change(self.actor_class)
 
@@ -196,6 +200,8 @@ class ActorCall:
         with self._lock:
             self.check_open("self.timers")
             self.timers.append(change)
+        if change.data is not None:
+            self.note_write("self.timers")
 
     @contextlib.contextmanager
     def using_rows(self, what: str) -> Iterator[CallRows]:
@@ -218,8 +224,24 @@ class ActorCall:
         with self._lock:
             self.check_open("delete_key")
             self.deletes = True
+            self._deleted_state = self.glimpse_state()
             if self.rows is not None:
                 self.rows.note_deletion()
+
+    def note_write(self, what: str) -> None:
+        """Warn if the call has deleted its key, since the commit drops this write."""
+        if self.deletes:
+            warn_once(
+                f"{self.actor_class.__qualname__} changes {what} after delete_key(), so the change is dropped with the key; to keep it, "
+                "reset self.state, clear the rows and cancel the timers in place of delete_key(), or make the change in a later message"
+            )
+
+    def check_deleted_state(self, first: bytes | None) -> None:
+        """Warn if the state has changed since `delete_key`, unless to the first state."""
+        before = self._deleted_state
+        self._deleted_state = None
+        if before is not None and self.glimpse_state() not in (before, first):
+            self.note_write("self.state")
 
     def give_lead(self, passes: int = LEAD_PASSES, lead: LightFuture[None] | None = None) -> LightFuture[None]:
         """Let a callee's error end this call before its tasks begin asks or steps.

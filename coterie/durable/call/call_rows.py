@@ -8,6 +8,7 @@ from collections.abc import Coroutine, Mapping
 from typing import Any, Final, NamedTuple, Protocol
 
 from coterie.actors.errors import InvalidRequest, PayloadTooLarge, StateFull
+from coterie.durable.call.changed_rows import ChangedRows
 from coterie.durable.call.read_order import ReadOrder
 from coterie.durable.encoding.failures import unstorable
 from coterie.durable.encoding.rows import RowCodec
@@ -66,6 +67,7 @@ class CallRows:
         self.keeper = keeper
         self.stored = keeper.stored_rows
         self.changes: dict[str, RowChanges] = {}
+        self._indexes: dict[str, ChangedRows] = {}  # A name has an index only once the call has read a range of its rows.
         self.size = 0
         self._is_open = True
         # The row budget, as text, if `check_budget` must refuse this call's additions. Otherwise this is empty.
@@ -95,6 +97,12 @@ class CallRows:
     def layers(self, name: str) -> list[RowChanges]:
         """Return the changes that the node may lack, oldest first."""
         return [each[name] for each in (self.stored.row_changes, self.changes) if name in each]
+
+    def changed(self, name: str) -> ChangedRows:
+        """Return the index of `layers`. It follows the call's changes until a `clear`."""
+        if name not in self._indexes:
+            self._indexes[name] = ChangedRows(self.layers(name))
+        return self._indexes[name]
 
     def last(self, name: str) -> int:
         """Return the highest number that these rows have ever had, or 0."""
@@ -134,6 +142,8 @@ class CallRows:
             raise unstorable(PayloadTooLarge(text))
         self.size = size
         changes.rows[row] = data
+        if codec.name in self._indexes:
+            self._indexes[codec.name].note(row, data)
         return changes
 
     def _forget_copies(self, codec: RowCodec, row: bytes) -> None:
@@ -169,6 +179,7 @@ class CallRows:
         self.size -= size_of_changes([changes])
         changes.rows = {}
         changes.clears = True
+        self._indexes.pop(codec.name, None)
         self.note_deletion()
         for identity in [identity for identity, each in self._copies.items() if each.codec is codec]:
             self._forget(identity)
@@ -225,6 +236,7 @@ class CallRows:
     def release(self) -> None:
         """End the call. A task that outlives it must not keep its copies."""
         self._is_open = False
+        self._indexes.clear()
         self._copies.clear()
         self._copies_of.clear()
         self._watched = 0

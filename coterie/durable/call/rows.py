@@ -8,7 +8,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Coroutine, Generator
 from functools import partial
-from typing import Any, Generic, Never, TypeVar
+from typing import Any, Final, Generic, Never, TypeVar
 
 from msgspec.structs import replace
 
@@ -16,16 +16,17 @@ from coterie.actors.errors import InvalidRequest, UndecodablePayload
 from coterie.actors.runtime import LightFuture
 from coterie.durable.call.call import ActorCall, open_call
 from coterie.durable.call.call_rows import CallRows
+from coterie.durable.call.changed_rows import Row
 from coterie.durable.encoding.rows import RowCodec
 from coterie.durable.turns.key_turn import RowRead
-from coterie.durable.turns.row_changes import merge
-from coterie.state.durable.commands import RowChanges
 from coterie.state.durable.row_queries import PAGE_ROWS, RowPage, RowRange
 from coterie.state.durable.user_rows import read_id
 
 K = TypeVar("K", bound=int | str)
 V = TypeVar("V")
 T = TypeVar("T")
+
+SPARE_ROWS: Final = 4  # A read asks the node for so many further rows, since the call may have changed the first ones.
 
 Reading = Generator[LightFuture[Any], None, T]  # A read of rows is a generator that yields each future for which it must wait.
 
@@ -93,6 +94,7 @@ class _OwnRows(Generic[K, V]):
         data = self._codec.encode(value)
         with self._call.changing_rows(self._label) as rows:
             rows.put(self._codec, row_id, value, data)
+            self._call.note_write(self._label)
 
     def append(self: _OwnRows[int, V], value: V) -> int:
         """Like `put` with the next number, which it returns.
@@ -105,6 +107,7 @@ class _OwnRows(Generic[K, V]):
         with self._call.changing_rows(self._label) as rows:
             number = rows.last(self._codec.name) + 1
             rows.put(self._codec, number, value, data)
+            self._call.note_write(self._label)
         return number
 
     def delete(self, row_id: K) -> None:
@@ -136,24 +139,27 @@ class _OwnRows(Generic[K, V]):
         return copies[0][1] if copies else None
 
     def _items(self, call: ActorCall, whole: RowRange, limit: int) -> Reading[list[tuple[K, V]]]:
-        stored: list[tuple[bytes, bytes]] = []
+        stored: list[Row] = []
         unread: RowRange | None = whole
         # Another task may change rows during a wait for the node. So the loop ends only directly after a look at the call's changes.
         while True:
-            merged: dict[str, RowChanges] = {}
             with call.using_rows(self._label) as rows:
-                merge(merged, rows.layers(whole.name))
+                changed = rows.changed(whole.name)
                 has_stored = self._has_stored(rows)
-            changed = {row: data for each in merged.values() for row, data in each.rows.items() if whole.low <= row < whole.high}
-            stored = [each for each in stored if each[0] not in changed] if has_stored else []
-            if not has_stored or unread is None or len(stored) >= limit:
-                break
+                stored = [each for each in stored if each[0] not in changed.ids] if has_stored else []
+                unread = unread and changed.skip_hidden(unread)
+                if not has_stored or unread is None or len(stored) >= limit:
+                    own = changed.first(whole, limit)
+                    break
+            spare = min(len(changed.ids), SPARE_ROWS)
             while unread is not None and len(stored) < limit:
-                wanted: RowRange = replace(unread, most=min(PAGE_ROWS, limit - len(stored) + len(changed)))
+                wanted: RowRange = replace(unread, most=min(PAGE_ROWS, limit - len(stored) + spare))
                 page = yield from _page_from(rows.keeper.read_rows(rows, wanted))
-                stored += [each for each in page.rows if each[0] not in changed]
-                unread = rest_of(wanted, page) if page.more else None
-        own = [(row, data) for row, data in changed.items() if data is not None]
+                with call.using_rows(self._label):
+                    visible = changed.sift(wanted, page)
+                    unread = changed.skip_hidden(rest_of(wanted, page)) if page.more else None
+                stored += visible
+                spare += len(page.rows) - len(visible)  # The pages double in size while they have only hidden rows.
         return (yield from self._copies(call, rows, sorted(stored + own, reverse=whole.reverse)[:limit]))
 
     def _copies(self, call: ActorCall, rows: CallRows, found: list[tuple[bytes, bytes]]) -> Reading[list[tuple[Any, V]]]:

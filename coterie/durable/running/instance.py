@@ -353,9 +353,16 @@ class Instance:
         self._in_call = True
         self._work = WorkPhase.NONE
         call = ActorCall(self._definition.cls, self.actor.actor_inbox, self._key, work.record is not None, self._note_late_read)
+        call.glimpse_state = self._glimpse_state
         if self._rows is not None:
             call.rows = CallRows(self._rows, work.reached_budget)
         return call
+
+    def _glimpse_state(self) -> bytes:
+        assert self._codec is not None
+        with ignoring_errors():  # A deleted state is never stored, so it need not be valid.
+            return self._codec.glimpse(self.actor.state)
+        return b""
 
     def _note_late_read(self, state: object) -> None:
         """Check the state once the reading task has had its chance to change it."""
@@ -393,7 +400,9 @@ class Instance:
         assert self._codec is not None
         if not self._definition.hooks:  # With hooks, the call stays open for now, because a hook may still send messages when it exits.
             call.close()
-        if call.rows is not None and not call.deletes:
+        if call.deletes:
+            call.check_deleted_state(self._codec.constant_first)
+        elif call.rows is not None:
             call.rows.check_copies()
         room = self._room()
         ceiling = ceiling_for(len(self._state), self._memory.cap) if self._work is WorkPhase.BEGUN else room

@@ -1,6 +1,7 @@
 """The test helpers know rows, followers and watches."""
 
 import contextlib
+import sys
 from dataclasses import dataclass, field
 from uuid import UUID, uuid4
 
@@ -8,6 +9,7 @@ import pytest
 
 from coterie import AsyncClusterActor, ClusterActor, InvalidRequest, Rows, RowsReset, UndecodablePayload
 from coterie.testing import LocalActor, LocalActors
+from coterie.transport import logs
 
 
 @dataclass
@@ -112,3 +114,100 @@ def test_local_followers_end_where_real_ones_would_wait():
         ada.tell(Account.close)
         with pytest.raises(RowsReset):
             next(follower)
+
+
+def _set_state(link):
+    link.state = ["expired"]
+
+
+WRITES = {
+    "self.state": [_set_state, lambda link: link.state.append("expired")],
+    "self.visits": [lambda link: link.visits.append("expired"), lambda link: link.visits.put(7, "expired")],
+    "self.timers": [lambda link: link.timers.set("again", type(link).expire, after=60)],
+    "": [lambda link: link.state, lambda link: link.state.clear(), lambda link: link.visits.clear(), lambda link: link.timers.cancel("a")],
+}
+
+
+@pytest.mark.parametrize(("dropped", "write"), [(name, write) for name, writes in WRITES.items() for write in writes])
+def test_a_write_after_delete_key_is_dropped_with_a_warning(dropped, write, caplog):
+    class Link(ClusterActor[list[str]]):
+        visits = Rows[int, str]()
+
+        def expire(self) -> None:
+            self.state.append("before")
+            self.visits.append("before")
+            self.timers.set("before", Link.expire, after=60)
+            self.delete_key()
+            write(self)
+
+    Link.__qualname__ = f"Link{id(write)}"  # A class gets each warning only once.
+    with LocalActor(Link, key="ada") as link:
+        link.ask(Link.expire)
+        assert link.deleted
+    logs.backlog.drain(60)
+    warned = [text for text in caplog.messages if "delete_key" in text]
+    assert [text.partition(" after ")[0] for text in warned] == ([f"{Link.__qualname__} changes {dropped}"] if dropped else [])
+
+
+class Queue(ClusterActor[None]):
+    jobs = Rows[int, int]()
+
+    def drain(self, reverse: bool, kept: int, batch: int) -> list[int]:
+        taken = []
+        while found := self.jobs.items(limit=kept + batch, reverse=reverse)[kept:]:
+            for number, job in found:
+                self.jobs.delete(number)
+                taken.append(job)
+        return taken
+
+    def rotate(self, count: int) -> list[int]:
+        for _ in range(count):
+            [(number, job)] = self.jobs.items(limit=1)
+            self.jobs.delete(number)
+            self.jobs.append(job)
+        return [job for _, job in self.jobs.items()]
+
+    def extend(self, count: int) -> list[int]:
+        for _ in range(count):
+            [(_, job)] = self.jobs.items(limit=1, reverse=True)
+            self.jobs.append(job + 1)
+        return [job for _, job in self.jobs.items()]
+
+
+def lines_run_by(action):
+    """Return the result of a function, and the number of Python lines that it ran."""
+    count = 0
+
+    def trace(frame, event, argument):
+        nonlocal count
+        count += 1
+        return trace
+
+    before = sys.gettrace()
+    sys.settrace(trace)
+    try:
+        return action(), count
+    finally:
+        sys.settrace(before)
+
+
+LOOPS = {
+    "from the front": lambda count: ((Queue.drain, False, 0, 1), range(count)),
+    "from the back": lambda count: ((Queue.drain, True, 0, 1), range(count)[::-1]),
+    "behind rows that stay": lambda count: ((Queue.drain, False, 2, 1), range(2, count)),
+    "in batches": lambda count: ((Queue.drain, False, 0, 10), range(count)),
+    "rotating": lambda count: ((Queue.rotate, 2 * count), range(count)),
+    "appending": lambda count: ((Queue.extend, count), range(2 * count)),
+}
+
+
+@pytest.mark.parametrize("loop", LOOPS)
+def test_a_loop_over_rows_does_work_in_proportion_to_their_number(loop):
+    def work_per_row(count):
+        call, expected = LOOPS[loop](count)
+        with LocalActor(Queue, key="ada", rows={Queue.jobs: {job + 1: job for job in range(count)}}) as queue:
+            result, lines = lines_run_by(lambda: queue.ask(*call))
+        assert result == list(expected)
+        return lines / count
+
+    assert work_per_row(400) < 1.3 * work_per_row(50)
