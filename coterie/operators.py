@@ -254,7 +254,8 @@ class ActorOperator(_Operator):
             suspect: Only those that may have repeated an effect, or are half done. They are recorded even without `history`.
             warned: Only the suspect ones about which the status has warned.
             changed: Only those that have changed the state or rows, or may have.
-            contains: Text in the key, the message id, the values, the errors or the findings.
+            contains: Text in the key, the message id, the values, the errors or the findings. The answer's `cutValues` counts the
+                searched values of which the history has only the beginning.
             since: A `datetime` with its zone, Unix seconds, or an age such as "2h" or a `timedelta`. So is `until`.
             after: The `next` of the previous answer.
         """

@@ -97,10 +97,14 @@ function timeOf(text = "") {
   return Date.parse(date) / 1000 || text
 }
 
-const searchHistory = (query, mine) => search(mine, query.after, async (after, limit) => {
-  const page = await read("actor-history", {...query, since: timeOf(query.since), until: timeOf(query.until), after, limit})
-  return {...page, found: page.records}
-}, found => recordList(query.actor, found, {withKey: true}))
+function searchHistory(query, mine) {
+  let cutValues = 0
+  return search(mine, query.after, async (after, limit) => {
+    const page = await read("actor-history", {...query, since: timeOf(query.since), until: timeOf(query.until), after, limit})
+    cutValues += page.cutValues ?? 0
+    return {...page, cutValues, found: page.records}
+  }, found => recordList(query.actor, found, {withKey: true}))
+}
 
 // A message that is missing from the history may still wait.
 async function waitingMatches({actor, key, contains, messageId, after}) {
@@ -125,7 +129,9 @@ VIEWS.set("history", {
     const extent = page.next ? `up to the call of ${instant(parseInt(page.next) / 1000)}` : `in ${query.after ? "the rest of " : ""}the history, which keeps calls for up to ${ago(page.history)}`
     const stuck = troubleOf(actor, problem => ["stuck_keys", "hung_keys", "retrying", "hung"].includes(problem))
     return [waiting, stuck.map(line => make("p.warn", null, line, " A call appears here once it has ended.")),
-      page.history ? note(`${plural(page.found.length, "call")} found ${extent}.`) : historyIsOff(actor), recordList(actor, page.found, {withKey: true}),
+      page.history ? note(`${plural(page.found.length, "call")} found ${extent}.`) : historyIsOff(actor),
+      page.cutValues ? make("p.warn", null, `${plural(page.cutValues, "searched value was", "searched values were")} cut, so the text may be in the rest. A history keeps 1,024 bytes of a value.`) : null,
+      recordList(actor, page.found, {withKey: true}),
       links(page.next && link("history", {...query, after: page.next}, "Search further"), link("running", {actor}, "Calls that have not ended"))]
   },
 })

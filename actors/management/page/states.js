@@ -29,19 +29,24 @@ function differences(before, after) {
     old.has(path) ? [make("span.soft", null, brief(old.get(path))), " → "] : "+ ", make("b", null, brief(now.get(path) ?? "removed"))))
 }
 
+const unescaped = json => json.replace(/\\(?:["\\/bfnrt]|u[0-9a-f]{4})/g, found => JSON.parse(`"${found}"`))
+
 // Returns a test of a listed key for "balance < 0" or "paid != billed". Any other text must occur in the state.
 function condition(text) {
   const [, path, operator, given] = text.match(/^\s*([^\s<>=!]+)\s*(<=|>=|!=|==?|<|>)\s*(\S.*?)\s*$/) ?? []
-  if (!path) return key => decoded(key.data ?? "").includes(text)
-  const comparable = json => {
-    const bare = String(json).replace(/^"(.*)"$/, "$1")
+  const occursIn = state => state.includes(text) || unescaped(state).includes(text)
+  if (!path) return key => occursIn(decoded(key.data ?? ""))
+  const comparable = (json, read = unescaped) => {
+    const bare = read(String(json).replace(/^"(.*)"$/s, "$1"))
     return /^-?\d+$/.test(bare) ? BigInt(bare) : bare.trim() && !isNaN(bare) ? Number(bare) : bare
   }
   return key => {
-    const fields = leaves(decoded(key.data ?? "")).set("$bytes", key.stateBytes ?? 0).set("$rows", key.rowCount ?? 0).set("$timers", key.timerCount)
-    if (!fields.has(path)) return null
-    const left = comparable(fields.get(path)), right = comparable(fields.get(given) ?? given)
-    const isEqual = (typeof left === "string") === (typeof right === "string") && left == right
+    const state = decoded(key.data ?? ""), fields = leaves(state).set("$bytes", key.stateBytes ?? 0).set("$rows", key.rowCount ?? 0).set("$timers", key.timerCount)
+    // Text such as a URL may only look like a comparison.
+    if (!fields.has(path)) return occursIn(state) || null
+    const left = comparable(fields.get(path)), right = fields.has(given) ? comparable(fields.get(given)) : comparable(given, String)
+    // The user may have typed the value as it is, or copied its JSON.
+    const isEqual = [right, comparable(fields.get(given) ?? given)].some(each => (typeof left === "string") === (typeof each === "string") && left == each)
     return {"<": left < right, "<=": left <= right, ">": left > right, ">=": left >= right, "!=": !isEqual}[operator] ?? isEqual
   }
 }

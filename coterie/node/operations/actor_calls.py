@@ -196,11 +196,13 @@ def _check_limit(limit: int) -> None:
 def history(limit: int, after: str | None, **filters: object) -> Calls[Document]:
     _check_limit(limit)
     found: list[Document] = []
+    cut = 0
     while True:
         page = yield from call("actor-history", after=after, limit=min(PAGE, limit - len(found)), **filters)
         found += page["records"]
+        cut += page.get("cutValues", 0)  # A node of 0.10.0 doesn't count them.
         if (after := page["next"]) is None or len(found) >= limit:
-            return page | {"records": found}
+            return page | {"records": found, "cutValues": cut}
 
 
 def paths(key: str | None, limit: int) -> Calls[Document]:

@@ -106,6 +106,7 @@ def history_document(page: HistoryPage) -> Document:
         "history": page.age / 1000 or None,
         "bytes": page.size,
         "budget": page.budget,
+        "cutValues": page.cut_values,
         "notice": None if page.age else IS_OFF,
     }
 

@@ -26,7 +26,7 @@ from coterie.state.durable.commands import (
     unknown_actor,
     wrong_address,
 )
-from coterie.state.durable.history_queries import arguments_contain
+from coterie.state.durable.history_queries import arguments_contain, data_contains
 from coterie.state.durable.history_tables import Draft
 from coterie.state.durable.journal_entries import journal_key
 from coterie.state.durable.key_queries import Outcome, needs_retry, outcomes_of, retry_time
@@ -151,7 +151,8 @@ def _search(table: ActorTable, query: CallQuery, wall: float) -> OpenCalls:
         data = message.data or b""
         size += len(data)
         message_id = (message.headers or {}).get(MESSAGE_ID_HEADER, "")
-        if query.contains in message_id or arguments_contain(label_in(message.headers), cut(data), query.contains):
+        has_text = query.contains in message_id or data_contains(data, query.contains)
+        if has_text or arguments_contain(label_in(message.headers), cut(data), query.contains):
             found[call.key] = call
     page.calls = heapq.nsmallest(query.most, found.values(), key=lambda call: call.since)
     page.has_more = len(found) > query.most

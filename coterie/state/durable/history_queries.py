@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import heapq
+import json
+import re
 from collections.abc import Iterator
 from itertools import groupby
 from typing import Annotated, Final
@@ -10,7 +12,7 @@ from typing import Annotated, Final
 import msgspec
 
 from coterie.proto.shown_arguments import kept_arguments_text
-from coterie.state.durable.commands import HISTORY_BUDGET, METHOD, TIMED_WAITS, Cut, unknown_actor, wrong_address
+from coterie.state.durable.commands import HISTORY_BUDGET, KEPT_TEXT, METHOD, TIMED_WAITS, Cut, unknown_actor, wrong_address
 from coterie.state.durable.findings import raises_warning
 from coterie.state.durable.history_tables import HistoryRows, PastStep, Record
 from coterie.state.durable.table import ActorTable
@@ -19,6 +21,8 @@ from coterie.state.tables import Table, pack, text_key
 QUERY: Final = "history"
 PAGE_RECORDS: Final = 1000  # One read scans at most this many records, since the node does nothing else meanwhile.
 PAGE_BYTES: Final = 1 << 20  # A read also stops once it has looked at this many bytes.
+
+_ESCAPE: Final = re.compile(r'\\(?:["\\bfnrt]|u[0-9a-f]{4})')  # This pattern finds the escapes in a string of JSON.
 
 _Place = Annotated[bytes, msgspec.Meta(max_length=17)]
 
@@ -44,7 +48,8 @@ class HistoryQuery(msgspec.Struct, array_like=True):
     contains: str = ""
     only_warned: bool = False
 
-    def matches(self, record: Record) -> bool:
+    def selects(self, record: Record) -> bool:
+        """Return whether a record passes all filters but `contains`."""
         return (
             self.message_id in ("", record.message_id)
             and self.method in ("", record.label, record.label.removesuffix(METHOD), _counted_as(record))
@@ -56,7 +61,6 @@ class HistoryQuery(msgspec.Struct, array_like=True):
             and (not self.min_seconds or sum(each.seconds or 0 for each in record.attempts) >= self.min_seconds)
             and (not self.only_errors or _had_error(record))
             and (not self.only_changes or _may_have_changed(record))
-            and (not self.contains or _contains(record, self.contains))
         )
 
 
@@ -84,21 +88,42 @@ def _has_failed(step: PastStep) -> bool:
     return bool(step.error) or step.outcome not in ("succeeded", "sent", "unknown", "signalled", "waiting")
 
 
+def data_contains(data: bytes, text: str) -> bool:
+    """Search for a text as it is, and as it stands inside a string of JSON."""
+    forms = {text, json.dumps(text, ensure_ascii=False)[1:-1], json.dumps(text)[1:-1]}
+    return any(form.encode() in data for form in forms)
+
+
 def arguments_contain(label: str, arguments: Cut, text: str) -> bool:
     """Search the stored bytes, and the shown form such as `cents=500`."""
-    if text.encode() in arguments.data:
+    if data_contains(arguments.data, text):
         return True
-    return "=" in text and label.endswith(METHOD) and text in kept_arguments_text(arguments.data, arguments.size)
+    if "=" not in text or not label.endswith(METHOD):
+        return False
+    shown = kept_arguments_text(arguments.data, arguments.size)
+    return text in shown or text in _ESCAPE.sub(lambda found: json.loads(f'"{found[0]}"'), shown)
+
+
+def _errors_of(record: Record) -> list[str]:
+    return [record.error, *(each.error for each in record.attempts), *(each.error for each in record.steps)]
+
+
+def _values_of(record: Record) -> list[Cut]:
+    values = record.arguments, record.reply, record.state, *(each.result for each in record.steps)
+    return [each for each in values if each is not None]
 
 
 def _contains(record: Record, text: str) -> bool:
     if record.arguments is not None and arguments_contain(record.label, record.arguments, text):
         return True
-    texts = [record.key, record.message_id, record.trace, record.error, *(each.error for each in record.attempts)]
-    texts += (part for each in record.steps for part in (each.name, each.error))
-    texts += (*record.findings, *(name for name, _ in record.timers))
-    values = record.reply, record.state, *(each.result for each in record.steps)
-    return any(text in each for each in texts) or any(text.encode() in each.data for each in values if each is not None)
+    texts = [record.key, record.message_id, record.trace, *_errors_of(record), *record.findings]
+    texts += (*(each.name for each in record.steps), *(name for name, _ in record.timers))
+    return any(text in each for each in texts) or any(data_contains(each.data, text) for each in _values_of(record))
+
+
+def _count_cut(record: Record) -> int:
+    """Return the number of values and errors of which a record has only the beginning."""
+    return sum(len(each.data) < each.size for each in _values_of(record)) + sum(len(each) >= KEPT_TEXT for each in set(_errors_of(record)))
 
 
 class HistoryPage(msgspec.Struct, array_like=True):
@@ -109,6 +134,7 @@ class HistoryPage(msgspec.Struct, array_like=True):
     size: int = 0
     budget: int = 0
     refusal: str = ""
+    cut_values: int = 0  # The number of values and errors of which `contains` could search only the beginning.
 
 
 decode_history_query: Final = msgspec.msgpack.Decoder(HistoryQuery).decode
@@ -132,7 +158,11 @@ def answer(table: ActorTable, query: HistoryQuery, wall: float) -> HistoryPage:
         copies = list(group)
         size += sum(len(pack(record)) for _, record in copies)
         live = [record for source, record in copies if record.kind and not rows.has_expired(source, record, wall * 1000)]
-        if live and query.matches(best := max(live, key=lambda record: record.has_values)):
+        if not live or not query.selects(best := max(live, key=lambda record: record.has_values)):
+            continue
+        if query.contains:
+            page.cut_values += _count_cut(best)
+        if not query.contains or _contains(best, query.contains):
             page.records.append(best)
     return page
 

@@ -7,6 +7,7 @@ import pytest
 
 from coterie import ClusterActor, HandlerFailed, InvalidRequest, Rows
 from coterie.node.operations.actor_calls import call
+from coterie.state.durable import history_queries
 from coterie.testing import LocalCluster
 from tests.support.processes.commands import clusterctl
 from tests.support.waiting import TIMEOUT, eventually
@@ -354,3 +355,44 @@ def test_piped_commands_print_states_and_rows_as_json(start, node):
     assert shown["state"] == 2**53 + 1 and shown["data"]
     assert fields(shown["rows"][0]["items"], "value") == [("b",), ("a",)]
     assert fields(piped("rows", ada.name, "pages")["items"], "value") == [("a",), ("b",)]
+
+
+@pytest.mark.parametrize("text", ['says "no"', "C:\\资料\\new", "two\nlines", "\x1b"])
+def test_a_search_finds_text_that_json_escapes(start, text):
+    class Desk(ClusterActor[str]):
+        def take(self, note: str) -> None: ...
+
+        def keep(self) -> None:
+            self.state = f"<{text}>"
+
+        def answer(self) -> str:
+            return f"<{text}>"
+
+        def fetch(self) -> None:
+            self.node.step_as(str, "fetch", lambda: f"<{text}>")
+
+    desk, operator = start(cls=Desk)
+    desk.ask(Desk.take, "other")
+    desk.ask(Desk.take, f"<{text}>")
+    for method in (Desk.keep, Desk.answer, Desk.fetch):
+        desk.ask(method)
+    assert [each["method"] for each in operator.history(contains=text)["records"]] == ["fetch", "answer", "keep", "take"]
+    assert [each["method"] for each in operator.history(contains=f'note="<{text}')["records"]] == ["take"]
+
+
+def test_a_search_counts_the_cut_values_of_all_its_pages(start, node, tmp_path, monkeypatch):
+    account, operator = start()
+    for note in ("x" * 2000 + "lost", "short", "y" * 2000):
+        account.ask(Account.add, 1, note)
+    monkeypatch.setattr(history_queries, "PAGE_BYTES", 1)
+    assert operator.history(contains="lost")["cutValues"] == 2
+    assert operator.history(contains="lost", method="bill")["cutValues"] == operator.history()["cutValues"] == 0
+    done = clusterctl("actors", "history", tmp_path.name, "--contains", "lost", "--addr", node.ref.addresses()["http"])
+    assert "2 of the searched values were cut" in done.stderr
+
+
+def test_a_search_finds_escaped_text_at_the_end_of_a_waiting_message(start):
+    account, operator = start()
+    operator.pause()
+    account.tell(Account.add, 1, "x" * 2000 + 'says "no"')
+    assert [each["key"] for each in operator._run(call("actor-calls", contains='says "no"'))["calls"]] == ["ada"]

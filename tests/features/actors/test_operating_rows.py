@@ -2,6 +2,7 @@
 
 import base64
 import json
+import subprocess
 from functools import partial
 
 import pytest
@@ -235,3 +236,26 @@ def test_a_backup_after_an_erasure_lacks_stored_and_staged_rows(node, name, ada,
     assert operator.delete(key="ada", erase=True) == {"deleted": True, "letters": 0, "waiting": 0}
     run(node, "backup", tmp_path / "backup")
     assert [word in (tmp_path / "backup").read_bytes() for word in (b"insulin", b"aspirin")] == [False, True]
+
+
+@pytest.mark.parametrize(("order", "step"), [((), 1), (("--reverse",), -1)])
+def test_each_hint_leads_to_the_next_page(node, name, ada, order, step):
+    ids = sorted(["", "-- a", "a\tb", "run coterie status"])
+    ada.ask(Ledger.note, ids, b"")
+    seen = []
+    options = []
+    for _ in range(len(ids) + 1):
+        done = run(node, "actors", "rows", name, "notes", "--key", "ada", "--limit", 1, *order, *options)
+        seen += [each["id"] for each in json.loads(done.stdout)["items"]]
+        if not (hint := done.stderr.partition(", give ")[2].strip()):
+            break
+        options = subprocess.check_output(["bash", "-c", f"printf '%s\\0' {hint}"], text=True).split("\0")[:-1]
+    assert seen == ids[::step]
+
+
+def test_an_id_that_no_argument_can_hold_gets_another_hint(node, name, ada, operator):
+    ada.ask(Ledger.note, ["a\x001", "a\x002"], b"")
+    hint = run(node, "actors", "rows", name, "notes", "--key", "ada", "--limit", 1).stderr
+    assert "--after" not in hint
+    assert "ActorOperator.rows with after='a\\x001'" in hint
+    assert [each["id"] for each in operator.rows("notes", key="ada", after="a\x001")["items"]] == ["a\x002"]
