@@ -51,6 +51,13 @@ VOTERS_IN_DOUBT: Final = Kind(
     "Some voters have lost data, and do not vote until they have caught up.",
     "Start the other voters. If most have lost their data, [recover the quorum](../operate/runbooks.md#a-lost-quorum).",
 )
+REPLICAS_MISSING: Final = Kind(
+    "replicas_missing",
+    CLUSTER,
+    WARNING,
+    "The cluster has fewer than three replicas, although `hosts` lists further ones.",
+    "Start them with the same secret, and open their [ports](../operate/deployment.md#ports). To run fewer, remove them from `hosts`.",
+)
 LEARNER: Final = Kind("learner", CLUSTER, WARNING, "A member has no vote yet.", "Wait. If its join was interrupted, repeat it.")
 MEMBER_FAILED: Final = Kind("member_failed", CLUSTER, WARNING, "A member outside the quorum has failed.", "Start it again.")
 MEMBER_UNFIT: Final = Kind("member_unfit", CLUSTER, WARNING, "A member can't serve.", "Mend the cause that the warning names.")

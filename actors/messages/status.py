@@ -318,7 +318,8 @@ class ActorStatus:
             A function has only a host and processes. The numbers of a class with keys are about all of its keys together.
         host: The node or client whose process has the turn, or "". A class with keys has none.
         condition: starting, running, retrying (a message fails), hung, failed (it can't start), stopped (it has stopped itself),
-            paused, absent (no process has it), or blocked (a function, a running instance or too old a process has the turn).
+            paused, absent (no process has it), blocked (a function, a running instance or too old a process has the turn), or unknown
+            (the node has no quorum).
         processes: Number of processes that have the turn or wait for it.
         topics: The pattern of its topics, or "".
         waiting: Messages in its mailbox, and records of its topics that it has not handled. None if that is unknown.
@@ -456,6 +457,8 @@ class ClusterStatus:
         warning_records: One record for each of `warnings`, and then for each of `notices`. Empty if the node that received the request is
             older than 0.9.0.
         archive: None if the leader has no archive, or has not answered, or if a node of an older version has answered.
+        stale_for: None while `answered_by` has a leader and a quorum. Otherwise the figures of actors, tasks, jobs and stores are at
+            least this many seconds old.
     """
 
     healthy: bool
@@ -490,6 +493,7 @@ class ClusterStatus:
     last_checks: dict[str, float] = attrs.field(factory=dict)
     warning_records: tuple[WarningRecord, ...] = ()
     archive: ArchiveStatus | None = None
+    stale_for: float | None = None
 
 
 def warnings_of(status: ClusterStatus) -> list[StatusWarning]:

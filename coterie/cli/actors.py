@@ -19,7 +19,7 @@ from coterie.cli import key_files
 from coterie.cli.answers import print_answer
 from coterie.cli.choice import Choice, NoNode
 from coterie.cli.client import Target
-from coterie.cli.cluster import fetch_status, refusal
+from coterie.cli.cluster import fetch_figures, fetch_status, refusal
 from coterie.cli.data import MAX_INPUT
 from coterie.cli.flags import OUTPUT, examples, flag, target_options
 from coterie.cli.maintenance import BUFFER_DIR
@@ -51,7 +51,7 @@ def actors(target: Target, output: str | None) -> None:
     For each actor, shows its host, its waiting messages, the size of its state, the actors that it waits for, and its last error.
     A class with keys has one row.
     """
-    found = fetch_status(target.require_http(AVAILABLE)).get("Actors")
+    found = fetch_figures(target.require_http(AVAILABLE)).get("Actors")
     if found is None:
         raise CommandError("the status lacks the actors, because a node is too busy or older than 0.6.0; see `coterie status`", REFUSED)
     print_answer({"Actors": found}, "actors_view", output)
@@ -134,8 +134,15 @@ def list_rows(
         raise CommandError(f"actor {name}: this key has no rows {rows!r}; `coterie actors show` lists their names", REFUSED)
     print_answer(page if as_table(output) else actor_calls.with_values(page), "rows_view", output)
     if page["next"] is not None:
-        bound = as_argument(page["next"]).removeprefix("-- ")  # the value of an option may begin with a dash
-        print_note(f"for further rows, give {'--before' if reverse else '--after'} {bound}")
+        print_note(_further_rows(page["next"], "before" if reverse else "after"))
+
+
+def _further_rows(last: str, option: str) -> str:
+    """Say how to list the rows that follow the id `last`."""
+    if "\0" in last:
+        return f"no argument can hold the NUL in the last id; for further rows, raise --limit, or call ActorOperator.rows with {option}={last!r}"
+    bound = as_argument(last).removeprefix("-- ")  # The value of an option may begin with a dash.
+    return f"for further rows, give --{option} {bound}"
 
 
 @actors.command("trim", epilog=examples("actors trim", "account entries --key ada --before 1000"))
@@ -186,6 +193,9 @@ def history(target: Target, name: str, after: str | None, limit: int, output: st
 
     page = _run(target, name, actor_calls.history(limit, after, **filters), "pages read")
     print_answer(page, "record_view" if filters["record"] and page["records"] else "history_view", output)
+    if cut := page["cutValues"]:
+        kept = "a history keeps 1,024 bytes of a value, and 500 characters of an error"
+        print_note(f"{cut:,} of the searched values {'was' if cut == 1 else 'were'} cut, so the text may be in the rest; {kept}")
     if page["next"] is not None:
         print_note(f"for further records, give --after {page['next']}")
 

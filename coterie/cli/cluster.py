@@ -33,6 +33,7 @@ from coterie.cli.output import (
     print_line,
     print_note,
     print_result,
+    staleness,
     status_code,
     warnings_in,
 )
@@ -196,6 +197,14 @@ def fetch_status(target: Target) -> Document:
         return document
 
     return target.first_answer(ask, repeatable=True)
+
+
+def fetch_figures(target: Target) -> Document:
+    """Fetch the status, and say on standard error if its figures are stale."""
+    status = fetch_status(target)
+    if note := staleness(status):
+        print_note(note)
+    return status
 
 
 def members_document(status: Document) -> Document:

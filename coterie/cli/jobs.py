@@ -8,7 +8,7 @@ import click
 
 from coterie.cli.answers import print_answer
 from coterie.cli.client import Target
-from coterie.cli.cluster import fetch_status, refusal
+from coterie.cli.cluster import fetch_figures, refusal
 from coterie.cli.flags import OUTPUT, combine, examples, flag, target_options
 from coterie.cli.output import REFUSED, CommandError, print_result
 
@@ -27,7 +27,7 @@ def jobs(target: Target, output: str | None) -> None:
 
     For each job, shows when it is due next, its latest runs, and its last success.
     """
-    status = fetch_status(target.require_http("jobs are available"))
+    status = fetch_figures(target.require_http("jobs are available"))
     print_answer({"Jobs": status.get("Jobs") or []}, "jobs_view", output)
 
 

@@ -190,6 +190,13 @@ def warnings_in(status: Document) -> list[StatusWarning]:
     return received([*(status.get("Warnings") or ()), *(status.get("Notices") or ())], facts)
 
 
+def staleness(status: Document) -> str:
+    """Return a note on the age of the figures in a status, or "" if they are current."""
+    if (seconds := status.get("StaleFor")) is None:
+        return ""
+    return f"the figures of actors, tasks, jobs and stores are at least {int(seconds):,} s old, because this node has no quorum"
+
+
 def status_code(document: Document, work: bool = True) -> int:
     """Return the exit code for a status.
 

@@ -18,7 +18,7 @@ import click
 from coterie.cli.answers import print_answer
 from coterie.cli.choice import LOCAL_TIMEOUT, Choice, ask_node, one_secret
 from coterie.cli.client import Target, parse_duration
-from coterie.cli.cluster import fetch_status, follow, refusal
+from coterie.cli.cluster import fetch_figures, follow, refusal
 from coterie.cli.data import MAX_INPUT, read_argument
 from coterie.cli.flags import OUTPUT, REPLICAS, TLS, TOKEN, combine, command, examples, flag, take_choice, target_options
 from coterie.cli.output import REFUSED, CommandError, Document, as_table, format_value, print_json, print_line, print_result
@@ -196,7 +196,7 @@ def stores(target: Target, output: str | None) -> None:
 
     Shows the 100 largest, and the sum of the rest.
     """
-    found = fetch_status(target.require_http("stores are available")).get("Stores")
+    found = fetch_figures(target.require_http("stores are available")).get("Stores")
     if found is None:
         raise CommandError("the status lacks the stores, because a node is too busy or older than 0.5.0; see `coterie status`", REFUSED)
     print_answer({"Stores": found}, "stores_view", output)

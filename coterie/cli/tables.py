@@ -26,7 +26,7 @@ from coterie.cli.actor_tables import paths_view as paths_view
 from coterie.cli.actor_tables import record_view as record_view
 from coterie.cli.actor_tables import rows_view as rows_view
 from coterie.cli.actor_tables import waits_view as waits_view
-from coterie.cli.output import FAILED, OK, REFUSED, Document, format_value, is_celery, named, program, status_code
+from coterie.cli.output import FAILED, OK, REFUSED, Document, format_value, is_celery, named, program, staleness, status_code
 from coterie.cli.table_parts import FirstFit, fact_table, format_call, format_size, format_time, new_table
 
 _VERDICTS = {OK: ("healthy", "green"), REFUSED: ("degraded", "bold yellow"), FAILED: ("no quorum", "bold red")}
@@ -55,9 +55,12 @@ def status_view(document: Document) -> RenderableType:
     parts: list[RenderableType] = [_heading(document), _members(document)]
     if topics := [topic for topic in document.get("Topics") or () if not topic["Topic"].startswith(_INTERNAL)]:
         parts.append(_delivered(topics, _answered_by(document)))
+    if (stale := staleness(document)) and any(map(document.get, ("Actors", "Jobs", "Tasks", "Stores"))):
+        parts.append(Text(stale, "yellow"))
     if actors := [actor for actor in document.get("Actors") or () if actor["Kind"] != "function"]:
         running = sum(actor["Condition"] == "running" for actor in actors)
-        parts.append(Text(f"actors: {running} of {len(actors)} running; see {program()} actors"))
+        count = f"{len(actors)}, and it is unknown how many run" if stale else f"{running} of {len(actors)} running"
+        parts.append(Text(f"actors: {count}; see {program()} actors"))
     if jobs := document.get("Jobs"):
         parts.append(_jobs(jobs))
     if queues := document.get("Tasks"):

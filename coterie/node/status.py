@@ -15,14 +15,18 @@ from typing import Any, Final
 
 import attrs
 
+from coterie.actors.config.hosts import parse_hosts
 from coterie.actors.disk.remedies import RECOVER
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.event_bus import MISSED, GetMissed
 from coterie.actors.membership.messages import GetMembership, Member, MembershipView
+from coterie.actors.membership.seeds import THIS_NODE
 from coterie.actors.messages import ClusterStatus, JobStatus, MemberStatus, Status
 from coterie.actors.messages.status import warnings_of, with_warnings
 from coterie.actors.quorum.identities import known_cluster
 from coterie.actors.quorum.manager import TWO_CLUSTERS, wanted_voters
+from coterie.actors.quorum.readiness import TOLERANT
+from coterie.actors.quorum.replicas import some
 from coterie.actors.quorum.topology import LIVE, META_CLUSTER, META_RAFT, META_STOPPING, META_UNFIT, META_WANTS, NO_CLUSTER, Observed
 from coterie.actors.raft.messages import GetRaftView, RaftView, ServerView
 from coterie.actors.replication.messages import GetReplicationView, ReplicationView
@@ -197,6 +201,34 @@ def _replaced(membership: MembershipView) -> set[str]:
     return {member.id for member in membership.members if member.state == "failed" and member.addr not in vacant}
 
 
+def _missing_replicas(raft: RaftView, membership: MembershipView, entries: int) -> str:
+    """Return the leader's warning if replicas that `hosts` lists have not joined.
+
+    Three replicas survive a failure, so further addresses, which may be outdated, don't hold up a deploy.
+
+    Args:
+        entries: The number of entries in `hosts`. One that doesn't resolve has no seed.
+    """
+    listed = max(entries, len(membership.seeds))
+    servers = {server.id for server in raft.servers}
+    if raft.role != "leader" or len(servers) >= min(listed, TOLERANT):
+        return ""
+    joined = {member.addr for member in membership.members if member.id in servers}
+    vacant = [seed for seed, state in membership.seeds.items() if state != THIS_NODE and seed not in joined]
+    copies = "one copy" if len(servers) == 1 else "two copies"
+    where = f" at {some(vacant)}" if vacant else ""
+    return (
+        f"only {len(servers)} of {listed} replicas in hosts joined the cluster, so all data has {copies}; "
+        f"start the others{where} with the same secret and open ports, or remove them from hosts"
+    )
+
+
+def _as_stale(status: ClusterStatus, seconds: float) -> ClusterStatus:
+    """Mark the figures of a node without a quorum, which sees no lease expire."""
+    actors = status.actors and tuple(attrs.evolve(actor, condition="unknown") for actor in status.actors)
+    return attrs.evolve(status, stale_for=seconds, actors=actors)
+
+
 def living_voters(me: str, raft: RaftView, membership: MembershipView) -> tuple[list[ServerView], list[str]]:
     """Return the voters, and the ids of the voters that `me` considers alive."""
     known = {member.id: member for member in membership.members}
@@ -324,6 +356,7 @@ class StatusReporter:
         self._failed = False
         self._check_at = 0.0  # when to check this node's warnings
         self._led_at = time.monotonic()  # when the node last knew a leader, or started
+        self._leaderless_since: float | None = self._led_at  # None while the node knows a leader.
         self._log_leaderless_at: float | None = None  # None while the node needs no such warning, infinite once it is logged
         self._waiting: deque[tuple[float, Callable[[], None]]] = deque()  # (deadline, function that answers without the missing views)
 
@@ -341,7 +374,10 @@ class StatusReporter:
                 self._probe_leader()
                 self._clocks.check(self._observed.topology, self._observed.membership.members, now)
                 self._actors.ask()  # for the metrics, and to notice an actor that stands still
-            self._collect({_HANDLERS: self._ask_publisher(0)}, self._report)
+            asks = {_HANDLERS: self._ask_publisher(0)}
+            if self._components.config.hosts and self._observed.topology.leads:  # No event announces a change of the seeds.
+                asks[_MEMBERS] = self._components.membership.ask(GetMembership(), block=False)
+            self._collect(asks, self._report)
 
     def _check_leader(self, now: float) -> None:
         """Log once in each outage that an existing cluster has no leader."""
@@ -349,6 +385,9 @@ class StatusReporter:
         members = observed.membership.members
         if observed.topology.leader_id:
             self._led_at = now
+            self._leaderless_since = None
+        elif self._leaderless_since is None:
+            self._leaderless_since = now
         has_empty_member = any(member.state in LIVE and member.meta.get(META_CLUSTER) == NO_CLUSTER for member in members)
         # The journal names the stopped voters. But they won't return if empty nodes have taken their places.
         is_planned = now < self._led_at + STOPPED_PATIENCE and not has_empty_member and stopped_quorum(members, observed.raft)
@@ -525,6 +564,11 @@ class StatusReporter:
             warning_kinds.MAPS_NEARLY_FULL(text if self._observed.topology.leads and size >= MAPS_NEARLY_FULL * limit else ""),
         )
 
+    def _check_replicas(self, raft: RaftView, membership: MembershipView) -> None:
+        if hosts := self._components.config.hosts:
+            text = _missing_replicas(raft, membership, len(parse_hosts(hosts)))
+            self.problems.set("replicas_missing", warning_kinds.REPLICAS_MISSING(text))
+
     def _own_warnings(self) -> tuple[StatusWarning, ...]:
         now = time.monotonic()
         self._check_maps()
@@ -551,6 +595,8 @@ class StatusReporter:
         """Send this node's warnings to the leader."""
         if _HANDLERS in views:
             self._replication = views[_HANDLERS]
+        if _MEMBERS not in late:
+            self._check_replicas(self._observed.raft, views.get(_MEMBERS, self._observed.membership))
         topology, me, now = self._observed.topology, self._observed.me, time.monotonic()
         warnings = self._for_leader(self._replication)
         # A failed node takes no part in Raft, so it doesn't learn who leads. go-cluster nodes have no entry in `grpc_addr`.
@@ -583,10 +629,12 @@ class StatusReporter:
                 raft = observed.raft if _RAFT in late else RaftView(term=observed.raft.term, servers=observed.raft.servers)
             if observed.stalled or not observed.topology.in_quorum:  # this node learns the leader from gossip
                 raft = attrs.evolve(raft, term=observed.topology.term, leader_id=observed.topology.leader_id)
+            membership = views.get(_MEMBERS, observed.membership)
+            self._check_replicas(raft, membership)
             status = combine(
                 observed.me,
                 raft,
-                views.get(_MEMBERS, observed.membership),
+                membership,
                 views.get(_TOPICS, self._replication),  # the latter has all its topics in `left_out`
                 observed.topology.mgmt_addr,
                 (note, *self._own_warnings(), *self._incomplete(late)),
@@ -607,6 +655,10 @@ class StatusReporter:
             queues = tuple(sorted(tasks.queues, key=lambda queue: queue.name))
             status = attrs.evolve(status, cache=views.get(_CACHE), broadcasts=views.get(_BROADCASTS, ()), stores=tasks.stores)
             status = attrs.evolve(self._with_last_check(status), archive=components.archive_status())
-            reply.set(with_warnings(attrs.evolve(status, commits=commits, syncs=syncs, tasks=queues, actors=actors.actors), warnings))
+            status = attrs.evolve(status, commits=commits, syncs=syncs, tasks=queues, actors=actors.actors)
+            if not raft.leader_id or any(each.facts.code == warning_kinds.NO_QUORUM.code for each in own):
+                since = self._leaderless_since
+                status = _as_stale(status, 0.0 if since is None else time.monotonic() - since)
+            reply.set(with_warnings(status, warnings))
 
         self._collect(asks, answer)

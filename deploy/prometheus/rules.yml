@@ -128,13 +128,14 @@ groups:
       - alert: CoterieFewVoters
         expr: >-
           max by (job) (coterie_voters) < 3
-          and on (job) max by (job) (max_over_time(go_cluster_members_total[1h])) > 1
+          and on (job) (max by (job) (max_over_time(go_cluster_members_total[1h])) > 1
+          or max by (job) (coterie_problem{kind="replicas_missing"}) == 1)
         for: 10m
         labels:
           severity: warning
         annotations:
           summary: "Cluster {{ $labels.job }} has {{ $value }} voters"
-          description: "With fewer than three voters, one failure stops the cluster."
+          description: "With fewer than three voters, one failure stops the cluster. With one replica, all data has one copy."
           runbook: docs/reference/monitoring.md#coteriefewvoters
 
       - alert: CoterieLeaderUnknown

@@ -365,6 +365,25 @@ tests:
           - labels: '{alertname="CoterieFewVoters", job="orders"}'
             value: 1
 
+  - name: "only one of three listed replicas has ever run"
+    interval: 15s
+    input_series:
+      - series: 'coterie_voters{job="orders",instance="n1:17946"}'
+        values: "1x100"
+      - series: 'go_cluster_members_total{job="orders",instance="n1:17946"}'
+        values: "1x100"
+      - series: 'coterie_problem{job="orders",instance="n1:17946",kind="replicas_missing"}'
+        values: "1x100"
+    promql_expr_test:
+      - expr: sum by (alertname, job) (ALERTS{alertstate="firing", alertname!="CoterieNoTargets"})
+        eval_time: 9m
+        exp_samples: []
+      - expr: sum by (alertname, job) (ALERTS{alertstate="firing", alertname!="CoterieNoTargets"})
+        eval_time: 11m
+        exp_samples:
+          - labels: '{alertname="CoterieFewVoters", job="orders"}'
+            value: 1
+
   - name: "a snapshot fails"
     interval: 15s
     input_series:

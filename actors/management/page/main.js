@@ -161,6 +161,7 @@ async function refresh() {
   showActors(status.Actors ?? [])
   showJobs(status)
   showStores(status.Stores || [])
+  showAge(status)
   showCache(status.Cache)
   showArchive(status.Archive)
   showBroadcasts(status.Broadcasts || [])

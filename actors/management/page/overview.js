@@ -95,6 +95,16 @@ function showVerdict(level, headline, meaning) {
   update($("meaning"), meaning)
 }
 
+// Without a quorum, a node can't see that a process has ended.
+const isStale = () => latest.status.StaleFor != null
+
+function showAge(status) {
+  for (const part of ["actors", "tasks", "jobs", "stores"]) {
+    $(`${part}-part`).className = isStale() ? "old" : ""
+    update($(`h-${part}`), $(`h-${part}`).firstChild.data, isStale() ? make("small", null, ` at least ${ago(Math.floor(status.StaleFor))} old`) : null)
+  }
+}
+
 function showQuorum({voters, needed, stuck}) {
   const sorted = [...voters].sort((a, b) => answers(b) - answers(a))
   const dots = sorted.map(voter => answers(voter) ? make(stuck.length ? "i.warn" : "i.good") : make("i.off.bad"))
@@ -203,7 +213,7 @@ function showTasks(status) {  // older nodes have none
     const held = ofCelery(queue) ? "unacknowledged" : "running"
     const {open, seen} = latest.queues.get(queue.Name), most = Math.max(1, ...open), [since, before] = seen[0], [now] = seen.at(-1)
     const rate = now > since ? (queue.Succeeded - before) / (now - since) : 0, why = obstacle(queue)
-    const state = why ? make("span.bad", null, why) : queue.Overdue || queue.Frozen ? make("span.bad", null, `${number(queue.Overdue + queue.Frozen)} past the timeout`) : queue.Paused ? make("span.warn", null, "paused")
+    const state = isStale() ? soft("unknown") : why ? make("span.bad", null, why) : queue.Overdue || queue.Frozen ? make("span.bad", null, `${number(queue.Overdue + queue.Frozen)} past the timeout`) : queue.Paused ? make("span.warn", null, "paused")
       : rate > 0 ? `${rate >= 10 ? number(rate) : rate.toFixed(rate < .1 ? 2 : 1)}/s ${ofCelery(queue) ? "acknowledged" : "succeed"}` : queue.Running ? ofCelery(queue) ? "delivered" : "running" : queue.Waiting ? "waiting" : soft("idle")
     const facts = [plural(queue.Workers, "worker"), !ofCelery(queue) && queueOf(queue.Queue), queue.Delayed && `${number(queue.Delayed)} delayed`,
       queue.Expired && `${number(queue.Expired)} expired`, queue.Priority && `next: priority ${queue.Priority}`].filter(Boolean).join(", ")
@@ -300,7 +310,7 @@ function showJobs(status) {  // older nodes have none
     const run = lastRun(job), running = (job.Runs ?? []).find(run => run.Outcome === "running")
     const colour = {failed: ".bad", abandoned: ".bad", interrupted: ".warn", skipped: ".warn"}[run?.Outcome] ?? ""
     const last = run ? [make("span" + colour, null, run.Outcome), ` ${moment(run.Ended)}`, run.Outcome === "failed" ? make("small", null, run.Text) : null] : soft("none yet")
-    const next = running ? make(job.Overdue ? "span.bad" : "span", null, `${job.Overdue ? "may hang" : "running"} on ${running.Node}`)
+    const next = isStale() ? soft("unknown") : running ? make(job.Overdue ? "span.bad" : "span", null, `${job.Overdue ? "may hang" : "running"} on ${running.Node}`)
       : job.Paused ? make("span.warn", null, "paused") : !job.Processes ? make("span.bad", null, "no process runs it") : job.Next ? moment(job.Next) : soft("starts again soon")
     return [make("b", null, job.Name), last, next, job.LastSuccess ? moment(job.LastSuccess) : soft("never")]
   })
@@ -329,7 +339,7 @@ function measureCalls(actors, now) {
 
 function callRates(actor) {  // older nodes and processes report no calls
   const seen = latest.calls.get(actor.Name), first = seen[0], last = seen.at(-1)
-  if (!actor.Calls || last.at <= first.at) return null
+  if (!actor.Calls || last.at <= first.at || isStale()) return null
   const rate = field => ((last[field] - first[field]) / (last.at - first.at)).toLocaleString("en", {maximumSignificantDigits: 2})
   return [`${rate("calls")} calls/s, `, make(last.failed > first.failed ? "span.bad" : "span", null, `${rate("failed")} errors/s`)]
 }
@@ -350,7 +360,7 @@ function showActors(actors) {
   const rows = shown.map(actor => [
     make("b", null, actor.Kind === "function" ? actor.Name : link("methods", {actor: actor.Name}, actor.Name)),
     [make(actor.Problems.length ? holdsUp(actor) ? "span.bad" : "span.warn" : "span", null, actor.Condition),
-      actor.Host ? ` on ${actor.Host}` : actor.Keys != null && actor.Processes ? ` in ${plural(actor.Processes, "process", "processes")}` : null],
+      actor.Condition === "unknown" ? null : actor.Host ? ` on ${actor.Host}` : actor.Keys != null && actor.Processes ? ` in ${plural(actor.Processes, "process", "processes")}` : null],
     actor.Waiting == null ? none() : number(actor.Waiting),
     actor.StateBytes == null ? none() : actor.StateBytes < 1024 ? `${actor.StateBytes}\u00a0B` : memory(actor.StateBytes)])
   const content = make("table", {"aria-labelledby": "h-actors"})

@@ -49,6 +49,7 @@ PROBLEMS: Final = (
     "rows_unprotected",
     "replica_odd",
     "replicas_differ",
+    "replicas_missing",
 )  # the kinds of `coterie_problem`
 UNFIT: Final = ("disk_full", "disk_stalled", "damaged", "unreachable", "cut_off", "odd")  # the causes of `coterie_unfit`
 

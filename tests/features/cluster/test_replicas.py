@@ -11,6 +11,7 @@ from coterie import BindFailed, Cluster
 from coterie.actors.quorum import manager
 from coterie.transport.secret import new_secret
 from tests.support.ports import free_entry
+from tests.support.processes.commands import clusterctl
 from tests.support.waiting import eventually
 
 LONG = 90
@@ -169,3 +170,29 @@ def test_a_replica_that_was_removed_while_it_was_down_joins_again(replicas):
     replicas.start(name, remove_dead_after=1)
     eventually(lambda: ids[name] in replicas.servers("a"), within=LONG)
     assert replicas.running[name].map("flags").get("sale", timeout=LONG) == 7
+
+
+def test_a_host_that_grows_to_three_is_ready_but_degraded_until_the_others_join(replicas):
+    def codes():
+        return [each.code for each in replicas.running["a"].status().warning_records]
+
+    def wait(seconds):
+        return clusterctl("status", "--addr", replicas.running["a"].ref.addresses()["http"], "--wait", seconds, timeout=LONG)
+
+    replicas.secret = ""
+    replicas.start("a", hosts=replicas.entries[:1])
+    assert wait("80s").returncode == 0
+    replicas.stop()
+
+    replicas.start("a")
+    eventually(lambda: replicas.readiness("a").status_code == 200, within=LONG)
+    alone = wait("0")
+    assert alone.returncode == 1
+    assert "1 of 3 replicas" in alone.stdout
+    assert codes() == ["replicas_missing"]
+    metrics = httpx.get(f"http://{replicas.running['a'].ref.addresses()['http']}/metrics", trust_env=False, timeout=LONG)
+    assert 'coterie_problem{kind="replicas_missing"} 1' in metrics.text
+
+    replicas.start("b", "c")
+    assert wait("80s").returncode == 0
+    assert codes() == []
