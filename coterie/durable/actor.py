@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import uuid
 from collections.abc import Awaitable
-from typing import TYPE_CHECKING, Any, Never, TypeVar
+from typing import TYPE_CHECKING, Any, Never, Self, TypeVar
 
 import pykka
 
@@ -38,6 +38,9 @@ class StatefulActor(Generic[S]):
     if TYPE_CHECKING:  # With this signature, type checkers let the address of a class without `on_receive` take only calls of methods.
 
         def on_receive(self, message: Never) -> object: ...
+
+        @property
+        def _itself(self) -> Self: ...  # See `hints.Implements`.
 
     else:  # These attributes of pykka are made on first use, because they are costly and most keys never use them.
         actor_urn = OnDemand(lambda _: uuid.uuid4().urn)
@@ -95,6 +98,10 @@ class ClusterActor(StatefulActor[S], pykka.ThreadingActor, metaclass=WithoutABC)
 
     node: ActorNode
 
+    if TYPE_CHECKING:  # Python has no negation of types, so this wider result keeps the class from matching `hints.NoActor`.
+
+        def __sizeof__(self) -> object: ...  # type: ignore[override]
+
 
 if TYPE_CHECKING:  # Type checkers let no coroutine override the hooks of pykka's class, so they see this stand-in as the base class.
 
@@ -120,3 +127,7 @@ class AsyncClusterActor(StatefulActor[S], _ActorWithCoroutines, metaclass=Withou
 
     node: AsyncActorNode
     _coterie_awaits = True
+
+    if TYPE_CHECKING:  # See `ClusterActor`.
+
+        def __sizeof__(self) -> object: ...  # type: ignore[override]

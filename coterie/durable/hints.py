@@ -9,12 +9,18 @@ from uuid import UUID
 if TYPE_CHECKING:
     import typing_extensions
 
+    from coterie.durable.actor import AsyncClusterActor, ClusterActor
+
+    A_co = typing_extensions.TypeVar("A_co", covariant=True, default=Any)
     S_co = typing_extensions.TypeVar("S_co", covariant=True, default=Any)
     R_co = typing_extensions.TypeVar("R_co", covariant=True, default=Any)
 else:
     S_co = TypeVar("S_co", covariant=True)  # `typing.TypeVar` takes no default before Python 3.13.
     R_co = TypeVar("R_co", covariant=True)
+    A_co = TypeVar("A_co", covariant=True)
 
+A = TypeVar("A")
+C = TypeVar("C", bound="ClusterActor[Any] | AsyncClusterActor[Any]")
 M = TypeVar("M")
 P = ParamSpec("P")
 S = TypeVar("S")
@@ -39,8 +45,34 @@ class Keeps(Receives[M_contra, R_co], Protocol[M_contra, R_co, S_co]):
     def state(self) -> S_co: ...
 
 
+class Implements(Keeps[M_contra, R_co, S_co], Protocol[M_contra, R_co, S_co, A_co]):
+    """Gives type checkers the class itself too, whose methods its address may call."""
+
+    @property
+    def _itself(self) -> A_co: ...
+
+
+class NoActor(Protocol):
+    """Matches every type but `ClusterActor`, `AsyncClusterActor` and their subclasses."""
+
+    def __sizeof__(self) -> int: ...
+
+
 class AddressOf(Protocol[M_co]):
     """Gives type checkers the class in an annotation like `ActorAddress[Cart]`."""
 
     @property
     def _first_parameter(self) -> M_co: ...
+
+
+class AddressForClass(AddressOf[M_co], Protocol[M_co]):
+    """Matches only if the annotation leaves out the state, as `ActorAddress[Cart]` does.
+
+    Otherwise mypy would find `ActorAddress[Any, Any, int]` ambiguous, and infer Any.
+    """
+
+    def _take_state(self, state: object, /) -> None: ...
+
+
+# This type matches an address whose first parameter names its messages, unlike that of `ActorAddress[Cart]`.
+AddressForMessages = AddressOf[NoActor | None]

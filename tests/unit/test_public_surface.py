@@ -152,10 +152,10 @@ def test_strict_mypy_accepts_the_cart_and_rejects_wrong_keys_and_timers(tmp_path
 
 METHODS = """
 from collections import Counter
-from typing import assert_type
+from typing import Any, Never, assert_type
 
 from coterie import ActorAddress, AsyncActorAddress, AsyncCluster, AsyncClusterActor, Cluster, ClusterActor, HandlerFailed
-from coterie.testing import LocalActor
+from coterie.testing import LocalActor, LocalActors
 
 cluster = Cluster.from_env()
 
@@ -207,12 +207,10 @@ assert_type(cluster.actor_named("old", Old).state(), int)
 stock.tell(5)  # wrong
 cluster.actor_named("old", Old).ask("text")  # wrong
 
-MYPY = False
-
 def annotated(mine: ActorAddress[Stock], echo: ActorAddress[Echo], plain: ActorAddress[Old], full: ActorAddress[int, str, int]) -> None:
     assert_type(mine.using(timeout=1).ask(Stock.reserve, "book"), int)
-    if not MYPY:  # it gives up on overloads when the type of `self` contains Any
-        assert_type(mine.state(), Counter[str])
+    assert_type(mine.state(), Counter[str])
+    assert_type(next(mine.watch()), Counter[str])
     assert_type(echo.ask("text"), bytes)
     assert_type(plain.ask(1), str)
     assert_type(full.state(), int)
@@ -235,6 +233,56 @@ stock.tell(Stock.restock, "book", "five")  # wrong
 async def call(other: AsyncCluster) -> None:
     assert_type(await other.actor_named("stock", Stock).ask(Stock.reserve, "book"), int)
     assert_type(await other.actor_named("stock", Stock).state(), Counter[str])
+    assert_type(await stock_in(other).state(), Counter[str])
+    assert_type(await stock_in(other).ask(Stock.reserve, "book"), int)
+    await other.actor_named("stock", Stock).ask(Twin.pay, 1)  # wrong
+    await other.actor_named("stock", Stock).tell(Twin.pay, 1)  # wrong
+    await stock_in(other).ask(Twin.pay, 1)  # wrong
+    await stock_in(other).tell(Twin.pay, 1)  # wrong
+
+class Twin(ClusterActor[Counter[str]]):
+    def pay(self, cents: int) -> bool:
+        assert_type(self.node.actor_named("stock", Stock).ask(Stock.reserve, "book"), int)
+        self.node.actor_named("stock", Stock).ask(Twin.pay, 1)  # wrong
+        self.node.actor_named("stock", Stock).tell(Twin.pay, 1)  # wrong
+        return True
+
+class Outlet(Stock):
+    async def clear(self) -> None:
+        assert_type(await self.node.actor_named("outlet", Outlet).ask(Stock.reserve, "book"), int)
+        await self.node.actor_named("stock", Stock).ask(Outlet.clear)  # wrong
+
+class Mixed(ClusterActor[int]):
+    def on_receive(self, message: int) -> str:
+        return ""
+
+    def reset(self) -> bool:
+        return True
+
+def methods_of_others(mine: ActorAddress[Stock], full: ActorAddress[int, str, int], actors: LocalActors) -> None:
+    stock.ask(Twin.pay, 1)  # wrong
+    stock.tell(Twin.pay, 1)  # wrong
+    stock.submit(Twin.pay, 1)  # wrong
+    mine.ask(Twin.pay, 1)  # wrong
+    mine.tell(Twin.pay, 1)  # wrong
+    mine.submit(Twin.pay, 1)  # wrong
+    actors.actor_named("stock", Stock).ask(Twin.pay, 1)  # wrong
+    cluster.actor_named("mixed", Mixed).ask(Twin.pay, 1)  # wrong
+    assert_type(mine.submit(Stock.reserve, "book").get(), int)
+    assert_type(cluster.actor_named("mixed", Mixed).ask(Mixed.reset), bool)
+    assert_type(cluster.actor_named("outlet", Outlet).ask(Stock.size), int)
+    assert_type(full.ask(Mixed.reset), bool)
+    methods_of_others(cluster.actor_named("outlet", Outlet), cluster.actor_named("mixed", Mixed), actors)
+
+def without_a_class(bare: ActorAddress[Any], loose: ActorAddress[Any, Any, int], mute: ActorAddress[Never, object, int]) -> None:
+    assert_type(cluster.actor_named("twin").ask(Twin.pay, 1), bool)
+    assert_type(bare.ask(Twin.pay, 1), bool)
+    assert_type(loose.ask(Twin.pay, 1), bool)
+    assert_type(mute.ask(Twin.pay, 1), bool)
+    assert_type(mute.state(), int)
+    assert_type(loose.state(), int)
+    assert_type(loose.ask(Stock.reserve, "book"), int)
+    assert_type(cluster.actor_named("stock").ask(Stock.reserve, "book"), int)
 """
 WRONG_CALLS = {number for number, line in enumerate(METHODS.split("\n"), 1) if line.endswith("# wrong")}
 

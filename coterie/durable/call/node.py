@@ -31,7 +31,7 @@ from coterie.durable.encoding.names import check_actor_name, check_key
 from coterie.durable.encoding.outputs import Enqueued, Sent, Tell, ask_of
 from coterie.durable.encoding.replies import reply_decoder
 from coterie.durable.encoding.signals import check_signal_name, encode_signal, ticket_for, values_of
-from coterie.durable.hints import Awaited, Key, M, M_contra, P, R_co, Receives, T
+from coterie.durable.hints import A, A_co, Awaited, Implements, Key, M, M_contra, P, R_co, Receives, T
 from coterie.durable.turns.asks import Asked, Guard, StepResult
 from coterie.sdk.calls.actor_call import CURRENT_CALL
 from coterie.sdk.link import Link, R
@@ -293,7 +293,13 @@ class ActorNode(_Node):
         guard.reply.get()
 
     @overload
-    def actor_named(self, name: str | int | UUID, cls: type[Receives[M, Awaited[T]]], *, key: Key | None = None) -> InnerAddress[M, T]: ...
+    def actor_named(
+        self, name: str | int | UUID, cls: type[Implements[M, Awaited[T], object, A]], *, key: Key | None = None
+    ) -> InnerAddress[M, T, A]: ...
+    @overload
+    def actor_named(
+        self, name: str | int | UUID, cls: type[Implements[M, T, object, A]], *, key: Key | None = None
+    ) -> InnerAddress[M, T, A]: ...
     @overload
     def actor_named(self, name: str | int | UUID, cls: type[Receives[M, T]], *, key: Key | None = None) -> InnerAddress[M, T]: ...
     @overload
@@ -360,8 +366,12 @@ class AsyncActorNode(_Node):
 
     @overload
     def actor_named(
-        self, name: str | int | UUID, cls: type[Receives[M, Awaited[T]]], *, key: Key | None = None
-    ) -> AsyncInnerAddress[M, T]: ...
+        self, name: str | int | UUID, cls: type[Implements[M, Awaited[T], object, A]], *, key: Key | None = None
+    ) -> AsyncInnerAddress[M, T, A]: ...
+    @overload
+    def actor_named(
+        self, name: str | int | UUID, cls: type[Implements[M, T, object, A]], *, key: Key | None = None
+    ) -> AsyncInnerAddress[M, T, A]: ...
     @overload
     def actor_named(self, name: str | int | UUID, cls: type[Receives[M, T]], *, key: Key | None = None) -> AsyncInnerAddress[M, T]: ...
     @overload
@@ -372,7 +382,7 @@ class AsyncActorNode(_Node):
         return AsyncInnerAddress(name, cls, key, self)
 
 
-class _InnerAddress(Generic[M_contra, R_co]):
+class _InnerAddress(Generic[M_contra, R_co, A_co]):
     def __init__(self, name: str | int | UUID, cls: type | None, key: Key | None, node: _Node) -> None:
         self.name = as_actor_name(name)
         self.key = check_key(key)
@@ -412,7 +422,7 @@ class _InnerAddress(Generic[M_contra, R_co]):
         return other
 
     @overload
-    def tell(self, method: Callable[Concatenate[Any, P], object], /, *args: P.args, **kwargs: P.kwargs) -> None: ...
+    def tell(self, method: Callable[Concatenate[A_co, P], object], /, *args: P.args, **kwargs: P.kwargs) -> None: ...
     @overload
     def tell(self, /, message: M_contra, *, timeout: Duration | None = None, message_id: str | UUID | None = None) -> None: ...
 
@@ -453,13 +463,13 @@ class _InnerAddress(Generic[M_contra, R_co]):
         )
 
 
-class InnerAddress(_InnerAddress[M_contra, R_co]):
+class InnerAddress(_InnerAddress[M_contra, R_co, A_co]):
     """The address of an actor, as a `ClusterActor` has it."""
 
     @overload
-    def ask(self, method: Callable[Concatenate[Any, P], Awaited[T]], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    def ask(self, method: Callable[Concatenate[A_co, P], Awaited[T]], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
     @overload
-    def ask(self, method: Callable[Concatenate[Any, P], T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    def ask(self, method: Callable[Concatenate[A_co, P], T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
     @overload
     def ask(self, /, message: M_contra, *, timeout: Duration | None = None, message_id: str | UUID | None = None) -> R_co: ...
 
@@ -499,13 +509,13 @@ class InnerAddress(_InnerAddress[M_contra, R_co]):
         return CancelOutcome(self._reach(EventKind.CANCEL, message_id).run())
 
 
-class AsyncInnerAddress(_InnerAddress[M_contra, R_co]):
+class AsyncInnerAddress(_InnerAddress[M_contra, R_co, A_co]):
     """The address of an actor, as an `AsyncClusterActor` has it."""
 
     @overload
-    async def ask(self, method: Callable[Concatenate[Any, P], Awaited[T]], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    async def ask(self, method: Callable[Concatenate[A_co, P], Awaited[T]], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
     @overload
-    async def ask(self, method: Callable[Concatenate[Any, P], T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    async def ask(self, method: Callable[Concatenate[A_co, P], T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
     @overload
     async def ask(self, /, message: M_contra, *, timeout: Duration | None = None, message_id: str | UUID | None = None) -> R_co: ...
 

@@ -7,7 +7,7 @@ import math
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, Literal, Never, Self, cast, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, Literal, Self, cast, overload
 
 import pykka
 from opentelemetry.context import get_current
@@ -20,7 +20,7 @@ from coterie.actors.runtime import LightFuture, clock
 from coterie.actors.runtime.durations import Duration
 from coterie.actors.runtime.futures import gather, succeeded, then
 from coterie.actors.tracing import TRACING
-from coterie.durable.actor import AsyncClusterActor
+from coterie.durable.actor import AsyncClusterActor, ClusterActor
 from coterie.durable.call.rows import K, V
 from coterie.durable.caller import held
 from coterie.durable.caller.followers import AsyncFollower, Follower
@@ -36,7 +36,23 @@ from coterie.durable.encoding.outputs import mail_of
 from coterie.durable.encoding.replies import replies_of, reply_decoder
 from coterie.durable.encoding.signals import encode_signal, ticket_for
 from coterie.durable.following.positions import StatePosition
-from coterie.durable.hints import AddressOf, Awaited, Keeps, Key, M, M_contra, P, R_co, Receives, S, S_co, T
+from coterie.durable.hints import (
+    A_co,
+    AddressForClass,
+    AddressForMessages,
+    AddressOf,
+    Awaited,
+    C,
+    Key,
+    M,
+    M_contra,
+    P,
+    R_co,
+    Receives,
+    S,
+    S_co,
+    T,
+)
 from coterie.durable.rows import Rows
 from coterie.proto.packing import pack
 from coterie.sdk.calls.actor_call import warn_of_bypass, warn_once
@@ -68,7 +84,7 @@ def _in_event_loop() -> bool:
     return asyncio is not None and asyncio._get_running_loop() is not None
 
 
-class _Address(Generic[M_contra, R_co, S_co]):
+class _Address(Generic[M_contra, R_co, S_co, A_co]):
     def __init__(self, link: Callable[[], Link], name: str | int | UUID, cls: type | None, timeout: float, key: Key | None = None) -> None:
         self.name = check_actor_name(name)
         self.key = check_key(key)
@@ -86,6 +102,8 @@ class _Address(Generic[M_contra, R_co, S_co]):
 
     if TYPE_CHECKING:
         _first_parameter: M_contra  # This attribute exists only for type checkers, which read the actor's class from it. See `AddressOf`.
+
+        def _take_state(self, state: S_co, /) -> None: ...  # type: ignore[misc]  # See `AddressForClass`.
 
     else:
 
@@ -228,14 +246,16 @@ def _read(link: Link, message: StateRead, block: bool) -> LightFuture[bytes]:
     return answer
 
 
-class ActorAddress(_Address[M_contra, R_co, S_co]):
+class ActorAddress(_Address[M_contra, R_co, S_co, A_co]):
     """Sends messages to a named actor or to one key. Any thread may use it.
 
     Annotate it as `ActorAddress[Cart]`, or as `ActorAddress[Message, Reply, State]`.
     """
 
     @overload
-    def tell(self, method: Callable[Concatenate[Any, P], object], /, *args: P.args, **kwargs: P.kwargs) -> None: ...
+    def tell(self: AddressForMessages, method: Callable[Concatenate[A_co, P], object], /, *args: P.args, **kwargs: P.kwargs) -> None: ...
+    @overload
+    def tell(self: AddressForClass[C], method: Callable[Concatenate[C, P], object], /, *args: P.args, **kwargs: P.kwargs) -> None: ...
     @overload
     def tell(self, /, message: M_contra, *, timeout: Duration | None = None, message_id: str | UUID | None = None) -> None: ...
     @overload
@@ -258,9 +278,13 @@ class ActorAddress(_Address[M_contra, R_co, S_co]):
         self._begin(content, False, **options).get()
 
     @overload
-    def ask(self, method: Callable[Concatenate[Any, P], Awaited[T]], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    def ask(self: AddressForMessages, method: Callable[Concatenate[A_co, P], Awaited[T]], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
     @overload
-    def ask(self, method: Callable[Concatenate[Any, P], T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    def ask(self: AddressForMessages, method: Callable[Concatenate[A_co, P], T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    @overload
+    def ask(self: AddressForClass[C], method: Callable[Concatenate[C, P], Awaited[T]], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    @overload
+    def ask(self: AddressForClass[C], method: Callable[Concatenate[C, P], T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
     @overload
     def ask(
         self, /, message: M_contra, *, block: Literal[True] = True, timeout: Duration | None = None, message_id: str | UUID | None = None
@@ -311,9 +335,21 @@ class ActorAddress(_Address[M_contra, R_co, S_co]):
             raise
 
     @overload
-    def submit(self, method: Callable[Concatenate[Any, P], Awaited[T]], /, *args: P.args, **kwargs: P.kwargs) -> LightFuture[T]: ...
+    def submit(
+        self: AddressForMessages, method: Callable[Concatenate[A_co, P], Awaited[T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> LightFuture[T]: ...
     @overload
-    def submit(self, method: Callable[Concatenate[Any, P], T], /, *args: P.args, **kwargs: P.kwargs) -> LightFuture[T]: ...
+    def submit(
+        self: AddressForMessages, method: Callable[Concatenate[A_co, P], T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> LightFuture[T]: ...
+    @overload
+    def submit(
+        self: AddressForClass[C], method: Callable[Concatenate[C, P], Awaited[T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> LightFuture[T]: ...
+    @overload
+    def submit(
+        self: AddressForClass[C], method: Callable[Concatenate[C, P], T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> LightFuture[T]: ...
 
     def submit(self, method: Callable[..., object], /, *args: object, **kwargs: object) -> LightFuture:
         """Like `ask` for a method, but return a future at once."""
@@ -376,11 +412,9 @@ class ActorAddress(_Address[M_contra, R_co, S_co]):
         return found
 
     @overload
-    def state(self: AddressOf[Never]) -> S_co: ...
+    def state(self: AddressForMessages) -> S_co: ...
     @overload
-    def state(self: AddressOf[Keeps[Never, object, S]]) -> S: ...
-    @overload
-    def state(self) -> S_co: ...
+    def state(self: AddressForClass[ClusterActor[S] | AsyncClusterActor[S]]) -> S: ...
 
     def state(self) -> Any:
         """Return the last committed state, without waiting for a running message.
@@ -398,11 +432,9 @@ class ActorAddress(_Address[M_contra, R_co, S_co]):
         return read_state(self._cls, *found)
 
     @overload
-    def watch(self: AddressOf[Never]) -> Follower[S_co]: ...
+    def watch(self: AddressForMessages) -> Follower[S_co]: ...
     @overload
-    def watch(self: AddressOf[Keeps[Never, object, S]]) -> Follower[S]: ...
-    @overload
-    def watch(self) -> Follower[S_co]: ...
+    def watch(self: AddressForClass[ClusterActor[S] | AsyncClusterActor[S]]) -> Follower[S]: ...
 
     def watch(self) -> Follower[Any]:
         """Yield the committed state now, and again after it has changed.
@@ -416,11 +448,15 @@ class ActorAddress(_Address[M_contra, R_co, S_co]):
         return RowReader(self._link, Party(self.name, self.key), self._cls, rows, self._timeout)
 
 
-class AsyncActorAddress(_Address[M_contra, R_co, S_co]):
+class AsyncActorAddress(_Address[M_contra, R_co, S_co, A_co]):
     """An `ActorAddress` with coroutines. A cancelled call may still take effect."""
 
     @overload
-    async def tell(self, method: Callable[Concatenate[Any, P], object], /, *args: P.args, **kwargs: P.kwargs) -> None: ...
+    async def tell(
+        self: AddressForMessages, method: Callable[Concatenate[A_co, P], object], /, *args: P.args, **kwargs: P.kwargs
+    ) -> None: ...
+    @overload
+    async def tell(self: AddressForClass[C], method: Callable[Concatenate[C, P], object], /, *args: P.args, **kwargs: P.kwargs) -> None: ...
     @overload
     async def tell(self, /, message: M_contra, *, timeout: Duration | None = None, message_id: str | UUID | None = None) -> None: ...
     @overload
@@ -439,9 +475,15 @@ class AsyncActorAddress(_Address[M_contra, R_co, S_co]):
         await stored
 
     @overload
-    async def ask(self, method: Callable[Concatenate[Any, P], Awaited[T]], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    async def ask(
+        self: AddressForMessages, method: Callable[Concatenate[A_co, P], Awaited[T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T: ...
     @overload
-    async def ask(self, method: Callable[Concatenate[Any, P], T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    async def ask(self: AddressForMessages, method: Callable[Concatenate[A_co, P], T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    @overload
+    async def ask(self: AddressForClass[C], method: Callable[Concatenate[C, P], Awaited[T]], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    @overload
+    async def ask(self: AddressForClass[C], method: Callable[Concatenate[C, P], T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
     @overload
     async def ask(self, /, message: M_contra, *, timeout: Duration | None = None, message_id: str | UUID | None = None) -> R_co: ...
     @overload
@@ -478,11 +520,9 @@ class AsyncActorAddress(_Address[M_contra, R_co, S_co]):
         return found
 
     @overload
-    async def state(self: AddressOf[Never]) -> S_co: ...
+    async def state(self: AddressForMessages) -> S_co: ...
     @overload
-    async def state(self: AddressOf[Keeps[Never, object, S]]) -> S: ...
-    @overload
-    async def state(self) -> S_co: ...
+    async def state(self: AddressForClass[ClusterActor[S] | AsyncClusterActor[S]]) -> S: ...
 
     async def state(self) -> Any:
         """Return the last committed state. See `ActorAddress.state`."""
@@ -491,11 +531,9 @@ class AsyncActorAddress(_Address[M_contra, R_co, S_co]):
         return read_state(self._cls, *found)
 
     @overload
-    def watch(self: AddressOf[Never]) -> AsyncFollower[S_co]: ...
+    def watch(self: AddressForMessages) -> AsyncFollower[S_co]: ...
     @overload
-    def watch(self: AddressOf[Keeps[Never, object, S]]) -> AsyncFollower[S]: ...
-    @overload
-    def watch(self) -> AsyncFollower[S_co]: ...
+    def watch(self: AddressForClass[ClusterActor[S] | AsyncClusterActor[S]]) -> AsyncFollower[S]: ...
 
     def watch(self) -> AsyncFollower[Any]:
         """Yield the state to an `async for`. See `ActorAddress.watch`."""

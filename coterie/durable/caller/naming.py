@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
     from coterie.durable.actor import StatefulActor
     from coterie.durable.caller.address import ActorAddress, AsyncActorAddress, KeyPages
-    from coterie.durable.hints import Awaited, Keeps, Key, M, Receives, S, T
+    from coterie.durable.hints import A, Awaited, Implements, Key, M, Receives, S, T
     from coterie.sdk.link import Link
 
 
@@ -37,18 +37,18 @@ class Naming(_Caller):
     # The message type of the result includes the actor's base class, so that the annotation `ActorAddress[Cart]` accepts the address.
     @overload
     def actor_named(
-        self, name: str | int | UUID, cls: type[Keeps[M, Awaited[T], S]], *, key: Key | None = None
-    ) -> ActorAddress[M | StatefulActor[S], T, S]: ...
+        self, name: str | int | UUID, cls: type[Implements[M, Awaited[T], S, A]], *, key: Key | None = None
+    ) -> ActorAddress[M | StatefulActor[S], T, S, A]: ...
     @overload
     def actor_named(
-        self, name: str | int | UUID, cls: type[Keeps[M, T, S]], *, key: Key | None = None
-    ) -> ActorAddress[M | StatefulActor[S], T, S]: ...
+        self, name: str | int | UUID, cls: type[Implements[M, T, S, A]], *, key: Key | None = None
+    ) -> ActorAddress[M | StatefulActor[S], T, S, A]: ...
     @overload
     def actor_named(
         self, name: str | int | UUID, cls: type[Receives[M, T]], *, key: Key | None = None
     ) -> ActorAddress[M | pykka.Actor, T]: ...
     @overload
-    def actor_named(self, name: str | int | UUID, *, key: Key | None = None) -> ActorAddress[Any, Any]: ...
+    def actor_named(self, name: str | int | UUID, *, key: Key | None = None) -> ActorAddress[object, Any]: ...
 
     def actor_named(self, name: str | int | UUID, cls: type | None = None, *, key: Key | None = None) -> ActorAddress[Any, Any]:
         """Return the address of the actor that was registered as a class with this name.
@@ -77,18 +77,18 @@ class AsyncNaming(_Caller):
 
     @overload
     def actor_named(
-        self, name: str | int | UUID, cls: type[Keeps[M, Awaited[T], S]], *, key: Key | None = None
-    ) -> AsyncActorAddress[M | StatefulActor[S], T, S]: ...
+        self, name: str | int | UUID, cls: type[Implements[M, Awaited[T], S, A]], *, key: Key | None = None
+    ) -> AsyncActorAddress[M | StatefulActor[S], T, S, A]: ...
     @overload
     def actor_named(
-        self, name: str | int | UUID, cls: type[Keeps[M, T, S]], *, key: Key | None = None
-    ) -> AsyncActorAddress[M | StatefulActor[S], T, S]: ...
+        self, name: str | int | UUID, cls: type[Implements[M, T, S, A]], *, key: Key | None = None
+    ) -> AsyncActorAddress[M | StatefulActor[S], T, S, A]: ...
     @overload
     def actor_named(
         self, name: str | int | UUID, cls: type[Receives[M, T]], *, key: Key | None = None
     ) -> AsyncActorAddress[M | pykka.Actor, T]: ...
     @overload
-    def actor_named(self, name: str | int | UUID, *, key: Key | None = None) -> AsyncActorAddress[Any, Any]: ...
+    def actor_named(self, name: str | int | UUID, *, key: Key | None = None) -> AsyncActorAddress[object, Any]: ...
 
     def actor_named(self, name: str | int | UUID, cls: type | None = None, *, key: Key | None = None) -> AsyncActorAddress[Any, Any]:
         """Return the address of an actor. See `SupervisorRef.actor_named`."""

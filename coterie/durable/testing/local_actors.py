@@ -29,7 +29,7 @@ from coterie.durable.encoding.failures import error_of
 from coterie.durable.encoding.names import check_actor_name
 from coterie.durable.encoding.outputs import mail_of, outputs_of
 from coterie.durable.encoding.signals import ticket_for
-from coterie.durable.hints import Awaited, Keeps, Key, M, M_contra, R_co, Receives, S, S_co, T
+from coterie.durable.hints import A, Awaited, Implements, Key, M, M_contra, R_co, Receives, S, S_co, T
 from coterie.durable.rows import Rows
 from coterie.durable.testing.local_node import RULES
 from coterie.durable.testing.local_rows import LocalFollower, LocalRowReader
@@ -181,18 +181,18 @@ class LocalActors:
 
     @overload
     def actor_named(
-        self, name: str | int | UUID, cls: type[Keeps[M, Awaited[T], S]], *, key: Key | None = None
-    ) -> ActorAddress[M | StatefulActor[S], T, S]: ...
+        self, name: str | int | UUID, cls: type[Implements[M, Awaited[T], S, A]], *, key: Key | None = None
+    ) -> ActorAddress[M | StatefulActor[S], T, S, A]: ...
     @overload
     def actor_named(
-        self, name: str | int | UUID, cls: type[Keeps[M, T, S]], *, key: Key | None = None
-    ) -> ActorAddress[M | StatefulActor[S], T, S]: ...
+        self, name: str | int | UUID, cls: type[Implements[M, T, S, A]], *, key: Key | None = None
+    ) -> ActorAddress[M | StatefulActor[S], T, S, A]: ...
     @overload
     def actor_named(
         self, name: str | int | UUID, cls: type[Receives[M, T]], *, key: Key | None = None
     ) -> ActorAddress[M | pykka.Actor, T]: ...
     @overload
-    def actor_named(self, name: str | int | UUID, *, key: Key | None = None) -> ActorAddress[Any, Any]: ...
+    def actor_named(self, name: str | int | UUID, *, key: Key | None = None) -> ActorAddress[object, Any]: ...
 
     def actor_named(self, name: str | int | UUID, cls: type | None = None, *, key: Key | None = None) -> ActorAddress[Any, Any]:
         """Return the address of an actor. Its `timeout` has no effect."""
