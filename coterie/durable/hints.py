@@ -53,7 +53,7 @@ class Implements(Keeps[M_contra, R_co, S_co], Protocol[M_contra, R_co, S_co, A_c
 
 
 class NoActor(Protocol):
-    """Matches every type but `ClusterActor`, `AsyncClusterActor` and their subclasses."""
+    """Matches every type but a `ClusterActor` or an `AsyncClusterActor`."""
 
     def __sizeof__(self) -> int: ...
 
@@ -66,7 +66,7 @@ class AddressOf(Protocol[M_co]):
 
 
 class AddressForClass(AddressOf[M_co], Protocol[M_co]):
-    """Matches only if the annotation leaves out the state, as `ActorAddress[Cart]` does.
+    """Matches only an annotation without a state, such as `ActorAddress[Cart]`.
 
     Otherwise mypy would find `ActorAddress[Any, Any, int]` ambiguous, and infer Any.
     """

@@ -47,7 +47,7 @@ class ChangedRows:
         return [(row, self._values[row]) for row in islice(ids, limit)]
 
     def skip_hidden(self, wanted: RowRange) -> RowRange | None:
-        """Return a range without the hidden rows at its start, or None if nothing remains."""
+        """Return a range without the hidden rows at its start, or None if it is empty."""
         start = wanted.high if wanted.reverse else wanted.low
         low = next(self._hidden.irange(None, start, (True, not wanted.reverse), reverse=True), None)
         if low is not None and self._hidden[low] >= start:

@@ -17,7 +17,19 @@ from coterie.actors.handler_messages import REQUEUED
 from coterie.durable.turns.commits import Batch
 from coterie.proto.record_batch import CLASS_HEADER, IDENTITY_HEADER
 from coterie.sdk import INTERNAL_PACKAGES
-from coterie.state.durable.commands import KEPT_BYTES, KEPT_STEPS, KEPT_TEXT, Cut, Identity, Message, Run, RunEvent, TimerChange, cut
+from coterie.state.durable.commands import (
+    KEPT_BYTES,
+    KEPT_STEPS,
+    KEPT_TEXT,
+    Cut,
+    Identity,
+    Message,
+    RetryLimits,
+    Run,
+    RunEvent,
+    TimerChange,
+    cut,
+)
 from coterie.state.durable.history_tables import class_of
 from coterie.state.tables import pack
 
@@ -50,6 +62,7 @@ class Runs:
         self.has_cut_step = False  # Whether a running step was cut off from outside, and not ended by its own error.
         self._error = ""
         self.traceback = ""
+        self.limits: RetryLimits | None = None
         self._timers: tuple[tuple[str, bool], ...] = ()
         self._errors: dict[bytes, str] = {}
         self._unrun: tuple[bytes, ...] = ()
@@ -99,6 +112,7 @@ class Runs:
         run.traceback = self.traceback
         run.timers = self._timers
         run.unrun = self._unrun
+        run.limits = self.limits
         run.lacks_journal = not has_journal
         if message.topic or self.findings:
             run.message = self._excerpt(message)

@@ -64,6 +64,7 @@ from coterie.state.durable.commands import (
     Message,
     Output,
     PathNote,
+    RetryLimits,
     RowChanges,
     Run,
     StoredRetry,
@@ -591,10 +592,22 @@ class Turn:
             if waits is not None and waits.unstorable is not None:
                 self._runs.findings += ("a step has run, but its result could not be stored, so each retry runs it again",)
             self._runs.event = "retried"
+            self._runs.limits = self._retry_limits() if self._around.has_format_14() else None
             self._end_run(message)
         # This copy of the journal lacks the steps of the attempt that has just failed, so the next attempt reads the journal again.
         self._replay = self._cursor = None
         self._pause(StoredRetry(message.topic, message.seq, self.attempt, round(pause * 1000)), pause)
+
+    def _retry_limits(self) -> RetryLimits:
+        """Describe when the retries of the failed call end, for operators."""
+        attempts = None
+        if isinstance(self._waits, StrictWaits):
+            attempts = self._waits.attempts_left
+        elif self._around.rules.attempts and not (self._around.finish or self.is_strict):
+            attempts = max(0, self._around.rules.attempts - self.attempt)
+        seconds = self.longest_pause
+        # Limits that no operator will see reached count as none, so that they fit their fields.
+        return RetryLimits(seconds if seconds < UNTIL_RETRY / 1000 else None, attempts if (attempts or 0) < UNTIL_RETRY else None)
 
     def _pause(self, retry: StoredRetry, seconds: float) -> None:
         self._retry = retry

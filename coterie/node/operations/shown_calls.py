@@ -30,6 +30,7 @@ def _call(call: OpenCall) -> Document:
         "reason": call.error or None,
         "retryAt": None if call.needs_retry else call.retry_at or None,
         "needsRetry": call.needs_retry,
+        "givesUp": _gives_up(call),
         "away": call.is_away,
         "waits": [wait_document(each) for each in call.waits],
         "attempts": [attempt_document(each) for each in call.draft.attempts],
@@ -38,6 +39,13 @@ def _call(call: OpenCall) -> Document:
         "steps": None if call.steps is None else [outcome_document(each) for each in call.steps],
         "unlistedSteps": call.unlisted_steps,
     }
+
+
+def _gives_up(call: OpenCall) -> Document | None:
+    if call.draft.gives_up is None or not call.error:
+        return None
+    at, attempts = call.draft.gives_up
+    return {"at": at, "attemptsLeft": attempts}
 
 
 def methods_document(tallies: Mapping[str, Tally], now: float) -> Document:

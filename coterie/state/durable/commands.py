@@ -544,6 +544,13 @@ def cut(data: bytes) -> Cut:
 RunEvent = Literal["resumed", "retried", "stopped", "waiting", "passed", "succeeded", "failed", "letter", "skipped", "cancelled", "unknown"]
 
 
+class RetryLimits(NamedTuple):
+    """When a failed message, or one of its waits, will give up. None means never."""
+
+    seconds: Timeout | None  # The time from this report until the first `give_up_after` ends.
+    attempts: Number | None  # The number of attempts that remain.
+
+
 class Run(msgspec.Struct, array_like=True, gc=False):
     """The facts about an attempt that only its process knows. See `history`."""
 
@@ -569,6 +576,7 @@ class Run(msgspec.Struct, array_like=True, gc=False):
     timers: tuple[tuple[Text, bool], ...] = ()  # The name of each timer that the attempt has set (True) or cancelled (False).
     # The ids of the steps that gave up or were cancelled after their start was stored, but before their function ran.
     unrun: tuple[Ticket, ...] = ()
+    limits: RetryLimits | None = None  # From format 14 on, the event "retried" has them.
 
 
 class GrantedKey(NamedTuple):

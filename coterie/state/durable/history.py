@@ -193,6 +193,11 @@ class Histories(dict[str, HistoryRows]):
         draft = _with_findings(draft, run.findings)
         for step in run.unrun:
             draft = _with_restarts(draft, step, -1)
+        if run.limits is not None and self._clock.format >= FORMAT_14:
+            seconds, attempts = run.limits
+            draft = draft._replace(gives_up=(None if seconds is None else self._clock.time + seconds, attempts))
+        elif run.event != "stopped":  # The call has got past the failure, or its process doesn't report limits.
+            draft = draft._replace(gives_up=None)
         return draft._replace(errors=errors, is_open=run.lacks_journal, traceback=run.traceback or draft.traceback, has_left=has_left)
 
     def _attempt(self, party: Party, run: Run) -> PastAttempt:

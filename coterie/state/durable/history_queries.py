@@ -122,7 +122,7 @@ def _contains(record: Record, text: str) -> bool:
 
 
 def _count_cut(record: Record) -> int:
-    """Return the number of values and errors of which a record has only the beginning."""
+    """Count the values and errors of which a record has only the beginning."""
     return sum(len(each.data) < each.size for each in _values_of(record)) + sum(len(each) >= KEPT_TEXT for each in set(_errors_of(record)))
 
 

@@ -120,10 +120,12 @@ class Draft(NamedTuple):
     traceback: str = ""
     lacks_restarts: bool = False  # This is true if `restarts` had no room for a step that began again.
     has_left: bool = False  # From format 14 on, this is true from when the call leaves its process to wait until it returns.
+    # From format 14 on, a retried message has the Unix time at which it gives up, and its remaining attempts. See `RetryLimits`.
+    gives_up: tuple[float | None, int | None] | None = None
 
 
 def draft_row(draft: Sequence[object]) -> Sequence[object]:
-    """Return the values to store. Without `has_left`, they are those of format 13."""
+    """Return the values to store. Those before `has_left` are format 13's."""
     count = Draft._fields.index("has_left")
     return draft if any(draft[count:]) else draft[:count]
 

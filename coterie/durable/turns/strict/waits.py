@@ -241,6 +241,12 @@ class StrictWaits:
         """The seconds after which a retry must begin, so that a wait can give up."""
         return max(0.0, min([each.give_up_at for each in self._limited], default=math.inf) - self._now())
 
+    @property
+    def attempts_left(self) -> int | None:
+        """The tries that remain for the wait whose error ends this attempt, if limited."""
+        wait = self._failing
+        return None if wait is None or wait.start.attempts is None else max(0, wait.start.attempts - wait.failures)
+
     # -- the method asks for a wait ---------------------------------------------------------------------------------------------
 
     def add(self, start: Beginning, is_limited: bool) -> None:
