@@ -28,7 +28,15 @@ const waitText = wait => [wait.kind === "sleep" ? "sleeps in " : "waits for the 
 const waitTimes = ({since, until}, time) => joined([`since ${instant(since)} (${ago(Math.max(0, time - since))})`,
   until == null || until > 1e11 ? "without an end" : `until ${instant(until)} (in ${ago(Math.max(0, until - time))})`])
 
-function openCall(actor, call, {time, canCancel}) {
+// Older nodes and processes don't report the limits of a stuck call.
+function givingUp({givesUp, needsRetry}, time) {
+  if (!givesUp || needsRetry) return null
+  const {at, attemptsLeft} = givesUp
+  const limits = [at != null && `at ${instant(at)} (in ${ago(Math.max(0, at - time))})`, attemptsLeft != null && `after ${plural(attemptsLeft, "more attempt")}`].filter(Boolean)
+  return limits.length ? `gives up ${limits.join(" or ")}` : "never gives up by itself"
+}
+
+function openCall(actor, call, {time, canCancel}, isGrouped) {
   const {key} = call, last = call.attempts.findLast(attempt => attempt.time)
   const state = call.node ? `${call.waits?.length ? "in its process" : "running"} on ${call.node}` : call.away && !call.reason ? "waits outside any process" : call.needsRetry ? "no further attempt until you retry it" : call.retryAt ? `next attempt at ${instant(call.retryAt)}` : "waits for its turn"
   const steps = (call.steps ?? []).map(step => stepRow({...step, outcome: step.outcome ?? step.failure ?? (step.error ? "failed" : step.condition !== "stored" ? step.condition : step.actor ? "answered" : "succeeded"),
@@ -37,11 +45,12 @@ function openCall(actor, call, {time, canCancel}) {
     make("span", null, key && `${actor} `, make("b", null, keyLink(actor, key)), " ", call.message && code(oneLine(callText(call)))),
     make("span.actions", {"data-id": "actions"}, call.reason && action("Retry", "retry-actor", {actor, key}),
       canCancel && call.message ? make("span", {"data-id": "cancel"}, cancelButton(actor, key, call.message, call.method)) : null),
-    make("small", null, joined([`for ${ago(Math.max(0, time - call.since))}`, last && `last attempt (number ${last.number}) ended at ${instant(last.time)}`, state,
+    make("small", null, joined([`for ${ago(Math.max(0, time - call.since))}`, last && `last attempt (number ${last.number}) ended at ${instant(last.time)}`, state, givingUp(call, time),
       call.waiting > 1 && `${plural(call.waiting - 1, "message")} behind it`, call.unlistedSteps && `${plural(call.unlistedSteps, "step")} not listed`,
       !call.steps && "its steps are not listed", !canCancel && "cancelling needs finish=True"])),
     (call.waits ?? []).map(wait => make("p.wait", null, make("span", null, "It ", waitText(wait), make("small", null, waitTimes(wait, time))), signalButton(actor, key, call.message, wait))),
-    call.reason && make("span.bad", null, call.reason), call.findings.map(text => make("span.warn", null, text)), timeline(steps), folded("Traceback", call.traceback))
+    isGrouped ? null : call.reason && make("span.bad", null, call.reason), call.findings.map(text => make("span.warn", null, text)),
+    timeline(steps.map(step => call.reason?.includes(step.error) ? {...step, error: null} : step)), folded("Traceback", call.traceback))
 }
 
 VIEWS.set("running", {
@@ -55,7 +64,7 @@ VIEWS.set("running", {
     const idle = classes().filter(actor => actor.Waiting && pages.some(page => page.actor === actor.Name && !page.calls.length) && holdsUp(actor))
     return [note(calls.length ? "The oldest call is first." : "No call is running or stuck now."), actorTrouble(idle).filter(Boolean).map(line => note(line)),
       classes().filter(actor => actor.OpenWaits && pages.some(page => page.actor === actor.Name)).map(actor => note(`${actor.Name} has `, waitsLink(actor), ".")),
-      make("ul.cards", {"data-id": "calls"}, calls.map(({call, page}) => openCall(page.actor, call, page))),
+      cardsByError("calls", calls, ({call}) => call.reason, ({call, page}, isGrouped) => openCall(page.actor, call, page, isGrouped), "call"),
       pages.filter(page => page.more).map(({actor, sampled}) => note(link("running", {actor}, actor), ` has more calls${sampled ? ", and some may be older" : ""}. `,
         link("keys", {actor, stuck: true}, "List all its stuck keys"), ".")), otherActors(query)]
   },
@@ -85,7 +94,7 @@ VIEWS.set("letters", {
   title: ({actor}) => `Dead letters of ${actor}`,
   async load({actor, after}) {
     const page = await read("actor-letters", {actor, after, limit: PAGE})
-    return [note(`${plural(page.total, "letter is", "letters are")} open.`), make("ul.cards", null, page.letters.map(letter => letterCard(actor, letter))),
+    return [note(`${plural(page.total, "letter is", "letters are")} open.`), cardsByError("letters", page.letters, briefReason, (letter, isGrouped) => letterCard(actor, letter, isGrouped), "letter"),
       links(page.next && link("letters", {actor, after: page.next}, "Later letters"), link("history", {actor, outcome: "letter"}, "Their attempts and steps"))]
   },
 })

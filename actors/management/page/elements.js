@@ -46,10 +46,15 @@ const escaped = text => text.replace(UNSAFE, found => {
 const RIGHT_TO_LEFT = "\\u0590-\\u08ff\\ufb1d-\\ufdff\\ufe70-\\ufefc\\u{10800}-\\u{10fff}\\u{1e800}-\\u{1efff}"
 const PHRASE = new RegExp(`([${RIGHT_TO_LEFT}](?:[${RIGHT_TO_LEFT}\\u200c\\u200d ]*[${RIGHT_TO_LEFT}])?)`, "u")
 
+const ISOLATED_PHRASES = 1000  // of one text. The rest is isolated as a whole, since so many elements would freeze the page.
+
 // All text of the page passes here.
 function nodes(children) {
   const isolated = text => Object.assign(document.createElement("bdi"), {textContent: text})
-  const parts = text => escaped(text).split(PHRASE).map((part, at) => at % 2 ? isolated(part) : new Text(part))
+  const parts = text => {
+    const all = escaped(text).split(PHRASE), rest = all.splice(2 * ISOLATED_PHRASES + 1).join("")
+    return [...all.map((part, at) => at % 2 ? isolated(part) : new Text(part)), ...rest ? [Object.assign(isolated(rest), {dir: "ltr"})] : []]
+  }
   return children.flat(Infinity).filter(child => child != null).flatMap(child => child instanceof Node ? child : parts(String(child)))
 }
 
@@ -59,7 +64,7 @@ function make(kind, attributes, ...children) {
   const element = document.createElementNS(space, tag)
   if (classes.length) element.setAttribute("class", classes.join(" "))
   for (const [name, value] of Object.entries(attributes ?? {})) element.setAttribute(name, name === "aria-label" ? escaped(value) : value)
-  element.append(...nodes(children))
+  for (const node of nodes(children)) element.append(node)  // a call takes only so many arguments
   return element
 }
 
@@ -83,7 +88,7 @@ function update(element, ...children) {
     else {
       for (const {name} of [...old.attributes]) if (!child.hasAttribute(name) && name !== "open") old.removeAttribute(name)
       for (const {name, value} of child.attributes) if (old.getAttribute(name) !== value) old.setAttribute(name, value)
-      update(old, ...child.childNodes)
+      update(old, [...child.childNodes])
     }
   })
   while (element.childNodes.length > now.length) element.lastChild.remove()
@@ -102,6 +107,18 @@ const section = (id, title, ...content) => make("section", {"data-id": id}, make
 const block = text => make("pre", {tabindex: "0"}, text)
 const folded = (title, text) => text ? make("details", {"data-id": title}, make("summary", null, title), block(text)) : null
 const definitions = pairs => make("dl", null, pairs.filter(([, value]) => value).map(([name, value]) => [make("dt", null, name), make("dd", null, value)]))
+
+// Lists cards. Items with an equal error stand together under that error, and `card(item, isGrouped)` leaves it out.
+function cardsByError(id, items, errorOf, card, noun) {
+  const groups = new Map()
+  for (const item of items) {
+    const error = errorOf(item) || item
+    groups.set(error, [...groups.get(error) ?? [], item])
+  }
+  return make("ul.cards", {"data-id": id}, [...groups].map(([error, members]) => members.length < 2 ? card(members[0], false)
+    : make("li.group", {"data-id": `error ${error}`}, make("b", null, `The same error in ${plural(members.length, noun)}`), make("p.bad", null, error),
+      make("ul.cards", null, members.map(item => card(item, true))))))
+}
 
 // `null` interrupts the line. The newest value is at the right edge.
 function chart(values, most, label) {

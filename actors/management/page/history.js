@@ -27,18 +27,22 @@ function changesOf(record) {
     ...record.timers.map(({name, change}) => `${change} the timer ${oneLine(name)}`)].filter(Boolean)
 }
 
-// Each row has a `name`, an `outcome` and `notes`. With `began`, it gets a bar of its `seconds`.
+// Each row has a `name`, an `outcome` and `notes`. With `began`, it gets a bar of its `seconds`. An error that an earlier row has is named by that row's `label`.
 function timeline(rows) {
+  const errorOf = row => {
+    const first = rows.find(each => each.error === row.error), before = row.outcome === "succeeded" ? "earlier: " : null
+    return first === row ? make("span.bad", null, before, row.error) : [before, `same error as ${first.label}`]
+  }
   const timed = rows.filter(row => row.began), start = Math.min(...timed.map(row => row.began))
   const length = Math.max(.001, ...timed.map(row => row.began + (row.seconds ?? 0) - start)), share = seconds => (100 * seconds / length).toFixed(2)
   const bar = row => make("svg", {viewBox: "0 0 100 2", preserveAspectRatio: "none", role: "img", "aria-label": `began after ${duration(row.began - start)}`},
     make("path.track", {d: "M0 1h100"}), make(`path.span.${row.tone ?? toneOf(row.outcome)}`, {d: `M${share(row.began - start)} 1h${share(row.seconds ?? 0)}`}))
   return !rows.length ? null : make("ol.timeline", {"data-id": "timeline"}, rows.map(row => make("li", null, make("span", null, row.name), row.began ? bar(row) : make("i"),
     make("span.number", null, joined([row.outcome !== "succeeded" && make(`span.${row.textTone ?? toneOf(row.outcome)}`, null, row.outcome), row.seconds != null && duration(row.seconds)])),
-    make("small", null, joined([...row.notes ?? [], row.error && make("span.bad", null, row.outcome === "succeeded" ? "earlier: " : null, row.error)], " · ")))))
+    make("small", null, joined([...row.notes ?? [], row.error && errorOf(row)], " · ")))))
 }
 
-const attemptRow = attempt => ({...attempt, name: make("span.soft", null, `Attempt ${attempt.number}${attempt.node ? ` on ${attempt.node}` : ""}`),
+const attemptRow = attempt => ({...attempt, label: `attempt ${attempt.number}`, name: make("span.soft", null, `Attempt ${attempt.number}${attempt.node ? ` on ${attempt.node}` : ""}`),
   began: attempt.time && attempt.time - attempt.seconds, tone: attempt.outcome === "succeeded" ? "soft" : null,
   notes: [attempt.outcome === "lost" && "Its process has ended, or has lost its turn."]})
 
@@ -51,7 +55,8 @@ function waitRow(step) {
     notes: [step.result && code(`→ ${cutText(step.result)}`), step.began && step.seconds != null && step.outcome !== "waiting" && `until ${instant(step.began + step.seconds)}`]}
 }
 
-function stepRow(step) {
+function stepRow(given) {
+  const step = {...given, label: `${given.kind} ${oneLine(given.name ?? "")}`}
   if (isTimed(step) || ["signal", "cancel"].includes(step.kind)) return waitRow(step)
   const callee = `${step.actor}${step.erased ? " (erased key)" : step.key ? ` ${oneLine(step.key)}` : ""}: ${step.name ?? "on_receive"}`
   const name = !step.actor ? make("b", null, oneLine(step.name ?? "")) : step.erased ? callee : step.link ? link("call", step.link, callee) : link("key", {actor: step.actor, key: step.key}, callee)
@@ -65,23 +70,33 @@ function senderOf({kind, name, key, erased, link: query}) {
   return erased ? text : query ? link("call", query, text) : link("key", {actor: name, key}, text)
 }
 
-function recordItem(actor, record, {withKey, isOpen} = {}) {
-  const {key, attempts, steps, outcome} = record, tries = attempts.length + record.unlistedAttempts, changes = changesOf(record)
-  const error = record.error ?? [...attempts, ...steps].findLast(each => each.error)?.error
+const lastError = record => record.error ?? [...record.attempts, ...record.steps].findLast(each => each.error)?.error
+
+// The time since a message has arrived includes its mailbox, its pauses and its waits. It appears if it differs from the time of the attempts.
+function outcomeWithTimes({outcome, attempts, unlistedAttempts, arrived, time}) {
+  const name = make(`span.${toneOf(outcome)}`, null, outcome === "letter" ? "dead letter" : outcome), ran = total(attempts, "seconds")
+  const first = attempts.find(each => each.time), whole = time - (arrived ?? first?.time - first?.seconds)
+  if (!attempts.length) return name
+  return whole - ran >= .5 ? [name, ` after ${duration(whole)}`, make("small", null, `ran ${unlistedAttempts ? "over " : ""}${duration(ran)}`)] : [name, `, ${duration(ran)}`]
+}
+
+function recordItem(actor, record, {withKey, isOpen} = {}, above) {
+  const {key, attempts, steps} = record, tries = attempts.length + record.unlistedAttempts, changes = changesOf(record)
+  const error = lastError(record), isRepeat = above && error === lastError(above)
   const slowest = steps.filter(step => !isTimed(step)).reduce((a, b) => b.seconds > a.seconds ? b : a, {seconds: .5})
   const remarks = [tries > 1 && `${tries} attempts`, slowest.kind && `${slowest.name} took ${duration(slowest.seconds)}`].filter(Boolean)
   const summary = make("summary", null, make("time", null, instant(record.time)),
     make("span.what", null, withKey && key ? [make("b", null, keyLink(actor, key)), " "] : null, code(oneLine(callText(record))),
       record.reply && record.reply.text !== "null" && record.reply.bytes <= 40 ? make("code.soft", null, ` → ${oneLine(record.reply.text)}`) : null,
       make("small", null, joined(changes, " · ")),
-      make("small", null, joined([remarks.length && make("span.warn", null, oneLine(remarks.join(", "))), error && make("span.bad", null, record.error ? null : "after ", oneLine(error))], " · ")),
+      make("small", null, joined([remarks.length && make("span.warn", null, oneLine(remarks.join(", "))), error && make("span.bad", null, record.error ? null : "after ", isRepeat ? "the same error as above" : oneLine(error))], " · ")),
       record.findings.map(text => make("small.warn", null, `Check its effects: ${text}`))),
-    make("span.number", null, joined([make(`span.${toneOf(outcome)}`, null, outcome === "letter" ? "dead letter" : outcome), tries && duration(total(attempts, "seconds"))])))
+    make("span.number", null, outcomeWithTimes(record)))
   const body = make("div", null, timeline([...attempts.map(attemptRow), ...steps.map(stepRow).sort((a, b) => a.began - b.began)]),
     definitions([["Not listed", (record.unlistedAttempts || record.unlistedSteps) && `${plural(record.unlistedAttempts, "attempt")}, ${plural(record.unlistedSteps, "step")}`],
       ["Sent by", [senderOf(record.sender), record.arrived && `, at ${instant(record.arrived)}`]],
       ["Message id", record.messageId && link("history", {actor, messageId: record.messageId}, record.messageId)], ["Trace", record.traceId && code(record.traceId)],
-      ["Arguments", callText(record).length > 300 && code(cutText(record.arguments))], ["Reply", record.reply && code(cutText(record.reply))], ["Error", record.error],
+      ["Arguments", callText(record).length > 300 && code(cutText(record.arguments))], ["Reply", record.reply && code(cutText(record.reply))], ["Error", !attempts.some(each => each.error === record.error) && record.error],
       ["State before", (record.state || record.deletedKey) && record.before && code(cutText(record.before))],
       ["State after", record.deletedKey ? "deleted" : record.state ? code(cutText(record.state)) : effectsKnown(record) ? "unchanged" : "not recorded"]]),
     folded("Traceback", record.traceback),
@@ -89,7 +104,7 @@ function recordItem(actor, record, {withKey, isOpen} = {}) {
   return make("li", {"data-id": record.id}, make("details", isOpen ? {open: ""} : null, summary, body))
 }
 
-const recordList = (actor, records, options) => make("ol.records", {"data-id": "records"}, records.map(record => recordItem(actor, record, options)))
+const recordList = (actor, records, options) => make("ol.records", {"data-id": "records"}, records.map((record, at) => recordItem(actor, record, options, records[at - 1])))
 
 // The page shows local times, so it takes them too. The node understands ages, and times with a zone.
 function timeOf(text = "") {
@@ -118,7 +133,7 @@ async function waitingMatches({actor, key, contains, messageId, after}) {
 VIEWS.set("history", {
   title: ({actor}) => ["Past calls", actor && ` of ${actor}`],
   fields: () => [actorChoice(), textField("key", "Key"), textField("method", "Method"), choice("outcome", "Outcome", [["", "any"], ...OUTCOMES.map(each => [each, each])]),
-    textField("minDuration", "Took at least", "e.g. 500ms"), textField("messageId", "Message id"), textField("contains", "Contains", "value, step or error"),
+    textField("minDuration", "Ran at least", "e.g. 500ms"), textField("messageId", "Message id"), textField("contains", "Contains", "value, step or error"),
     textField("since", "Since", "e.g. 2h or 14:30"), textField("until", "Until", "e.g. 2026-03-01"),
     make("div", null, checkbox("suspect", "May have repeated an effect"), checkbox("warned", "Raised a warning"),
       checkbox("hadError", "Had an error"), checkbox("changed", "Changed state or rows"), checkbox("oldestFirst", "Oldest first"))],

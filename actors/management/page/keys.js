@@ -2,13 +2,13 @@
 
 const SCANNED_KEYS = 500  // by one request
 
-function keyItem(actor, key) {
+function keyItem(actor, key, isGrouped) {
   const facts = [key.rowCount && plural(key.rowCount, "row"), key.timerCount && plural(key.timerCount, "timer"), key.waiting && `${number(key.waiting)} waiting`]
   return make("li", null, make("span", null, make("b", null, keyLink(actor, key.key)), " ", key.data && code(oneLine(decoded(key.data)))), make("small", null, joined(facts)),
-    key.reason && make("span.bad", null, brief(key.reason)))
+    key.reason && !isGrouped ? make("span.bad", null, brief(key.reason)) : null)
 }
 
-const keyList = (actor, keys) => make("ul.cards", {"data-id": "keys"}, keys.map(key => keyItem(actor, key)))
+const keyList = (actor, keys) => cardsByError("keys", keys, briefReason, (key, isGrouped) => keyItem(actor, key, isGrouped), "key")
 
 VIEWS.set("keys", {
   title: ({actor}) => ["Keys", actor && ` of ${actor}`],

@@ -280,11 +280,11 @@ function showFailed(status) {
     queues.map(queue => make("option", {value: queue.Name}, `${queue.Name} (${number(queue.Failed)})`)))
   $("failed-name").value = name
   update($("failed-all"), latest.operates ? [action("Retry all", "retry", body, `Retry ${what}`), action("Delete all", "delete", body, `Delete ${what}`)] : [])
-  const cards = tasks.map(task => card(task, [`${isCelery(task.queue) ? "rejected" : "failed"} ${moment(task.ended)}`],
+  const failedCard = (task, isGrouped) => card(task, [`${isCelery(task.queue) ? "rejected" : "failed"} ${moment(task.ended)}`],
     actions(action(latest.details.has(task.id) ? "Hide" : "Details", "details", {id: task.id}), action("Retry", "retry", {id: task.id}),
       action("Delete", "delete", {id: task.id}, `Delete ${task.function} (${task.id}) with its arguments?`)),
-    latest.hidden ? null : make("span.bad", null, task.error)))
-  update($("failed"), make("ul.cards", null, cards), rest(tasks.length < LISTED ? 0 : count - LISTED, "coterie tasks list --state failed"),
+    latest.hidden || isGrouped ? null : make("span.bad", null, task.error))
+  update($("failed"), cardsByError("cards", tasks, task => !latest.hidden && task.error, failedCard, itemOf(queues)), rest(tasks.length < LISTED ? 0 : count - LISTED, "coterie tasks list --state failed"),
     latest.hidden ? make("p.soft", null, "Errors and actions need a token with the role operate.") : null)
 }
 
@@ -378,25 +378,27 @@ const valueOf = argument => "value" in argument ? JSON.stringify(argument.value)
 const brief = text => text.length > 300 ? `${text.slice(0, 300)}…` : text
 const oneLine = text => brief(text).replaceAll("\n", "\\n")
 
-function keyCard(actor, row) {
+function keyCard(actor, row, isGrouped) {
   const facts = [row.failures && plural(row.failures, "failure"), `${number(row.waiting)} waiting`, row.retryAt && `next attempt ${moment(row.retryAt)}`,
     row.needsRetry && "no further attempt until you retry it", row.node && `running on ${row.node} since ${moment(row.activeSince)}`]
   return make("li", {"data-id": row.key}, make("b", null, keyLink(actor, row.key)), make("span.actions", null, row.reason ? action("Retry", "retry-actor", {actor, key: row.key}) : null),
-    make("span.bad", null, brief(row.reason ?? "Its call has not ended.")), make("small", null, facts.filter(Boolean).join(", ")))
+    isGrouped ? null : make("span.bad", null, brief(row.reason ?? "Its call has not ended.")), make("small", null, facts.filter(Boolean).join(", ")))
 }
 
-function letterCard(actor, letter) {
+function letterCard(actor, letter, isGrouped) {
   const given = letter.arguments?.map(each => `${each.name}=${valueOf(each)}`).join(", ") ?? "…"
   return make("li", {"data-id": letter.id}, make("span", null, make("b", null, keyLink(actor, letter.key)), " ", make("code", null, oneLine(`${letter.method || "on_receive"}(${given})`))),
     make("span.actions", null, action("Requeue", "requeue-letters", {actor, after: letter.id - 1, through: letter.id})),
-    make("span.bad", null, brief(letter.reason)), make("small", null, `failed ${moment(letter.time)}`))
+    isGrouped ? null : make("span.bad", null, brief(letter.reason)), make("small", null, `failed ${moment(letter.time)}`))
 }
+
+const briefReason = item => item.reason && brief(item.reason)
 
 // Each list shows one actor at a time. It has that actor's `name`, and its `rows` once they are fetched.
 const REPAIRS = [
-  {id: "stuck", count: actor => (actor.StuckKeys ?? 0) + (actor.HungKeys ?? 0), path: "actor-keys", query: {stuck: true}, field: "keys", card: keyCard,
+  {id: "stuck", count: actor => (actor.StuckKeys ?? 0) + (actor.HungKeys ?? 0), path: "actor-keys", query: {stuck: true}, field: "keys", card: keyCard, noun: "key",
     label: "Retry all", verb: "retry-actor", items: "stuck keys", command: "coterie actors keys --stuck"},
-  {id: "open", count: actor => actor.DeadLetters - actor.UnkeptLetters, path: "actor-letters", query: {}, field: "letters", card: letterCard,
+  {id: "open", count: actor => actor.DeadLetters - actor.UnkeptLetters, path: "actor-letters", query: {}, field: "letters", card: letterCard, noun: "letter",
     label: "Requeue all", verb: "requeue-letters", items: "open letters", command: "coterie actors letters"},
 ]
 
@@ -410,7 +412,7 @@ function showRepairs(status) {
     update($(`${id}-name`), actors.map(actor => make("option", {value: actor.Name}, `${actor.Name} (${number(part.count(actor))})`)))
     $(`${id}-name`).value = name
     update($(`${id}-all`), rows && action(part.label, part.verb, {actor: name}, `${part.label} ${part.items} of ${name}? It has ${number(count)} now.`))
-    update($(id), rows && [make("ul.cards", null, rows.map(row => part.card(name, row))), rest(count - rows.length, part.command)],
+    update($(id), rows && [cardsByError("cards", rows, briefReason, (row, isGrouped) => part.card(name, row, isGrouped), part.noun), rest(count - rows.length, part.command)],
       part.denied ? make("p.soft", null, "The list and its actions need a token with the role operate.") : null)
   }
 }

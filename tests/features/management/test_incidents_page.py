@@ -4,11 +4,14 @@
 """
 
 import contextlib
+import json
 import os
+import re
 import threading
 import time
 from dataclasses import dataclass
 from pathlib import Path
+from urllib.parse import quote
 
 import pytest
 
@@ -73,6 +76,21 @@ class Order(ClusterActor[int]):
     def place(self, signal: str) -> None:
         self.node.step("hold", lambda: 1)
         self.node.sleep(self.node.wait_for(signal, str, timeout="3d"), "1h")
+
+
+def deliver(key: str) -> None:
+    if OUTAGES.get(key):
+        OUTAGES[key] -= 1
+        raise ConnectionError("the van is lost" if key == "odd" else "the depot is closed")
+
+
+class Parcel(ClusterActor[dict[str, list[str]]]):
+    def send(self) -> None:
+        key = self.key
+        self.node.using(give_up_after="3h").step("deliver", lambda: deliver(key))
+
+    def label(self, text: str, count: int = 1) -> None:
+        self.state["lines"] = [text] * count
 
 
 class Page(Browser):
@@ -256,3 +274,66 @@ def test_an_open_page_takes_a_new_token_out_of_its_address(page):
     page.visit("token=new")
     eventually(lambda: page.run("[sessionStorage.getItem('token'), location.hash]") == ["new", ""])
     page.run("sessionStorage.clear()")
+
+
+def test_equal_errors_appear_once_and_a_stuck_call_says_when_it_gives_up(page):
+    keys = ["odd", *(f"parcel-{number}" for number in range(8))]
+    OUTAGES.update(dict.fromkeys(keys, 1))
+    page.node.register(Parcel, name="parcel", each="key", finish=True, backoff=600, history="1h")
+    for key in keys:
+        page.node.actor_named("parcel", Parcel, key=key).tell(Parcel.send)
+    eventually(lambda: any(each.name == "parcel" and each.stuck_keys == 9 for each in page.node.status().actors))
+    for view, part in (("", "#stuck"), ("keys?actor=parcel", "#content"), ("running?actor=parcel", "#content")):
+        page.visit(view)
+        page.wait_for("The same error in 8", part)
+        assert [page.text(part).count(text) for text in ("the depot is closed", "the van is lost", "parcel-")] == [1, 1, 8]
+        page.check_widths(f"grouped-{view.partition('?')[0]}")
+    page.wait_for("gives up at ", "#content")
+    assert page.text("#content").count("(in 3\xa0h)") == 9
+    page.node.actor_operator("parcel").retry()
+
+
+def test_a_call_with_retries_shows_its_error_once_and_both_times(page):
+    OUTAGES["late"] = 3
+    page.node.register(Parcel, name="late", each="key", finish=True, backoff=0.4, history="1h")
+    page.node.actor_named("late", Parcel, key="late").ask(Parcel.send)
+    page.visit("history?actor=late")
+    page.press("4 attempts", "summary")
+    assert re.fullmatch(r"succeeded after [\d.]+\ss\s+ran [\d.]+\sm?s", page.text("summary .number"))
+    page.wait_for("Attempt 4", "details > div")
+    assert page.text("details > div").count("the depot is closed") == 1
+    assert page.text("details > div").count("same error as attempt 1") == 3
+    page.check_widths("retried")
+
+
+def test_searches_find_quotes_and_backslashes_and_count_cut_values(page):
+    text = 'say "no" to D:\\new'
+    page.node.register(Parcel, name="label", each="key", history="1h")
+    for key, line in (("quoted", text), ("url", "/find?size=9"), ("long", "x" * 2000)):
+        page.node.actor_named("label", Parcel, key=key).ask(Parcel.label, line)
+    eventually(lambda: any(each.name == "label" for each in page.node.status().actors))
+    for where, key in ((text, "quoted"), ("?size=9", "url"), (f"lines.0 = {text}", "quoted"), (f"lines.0 = {json.dumps(text)}", "quoted")):
+        page.visit("methods")
+        page.wait_for("Methods", "#title")
+        page.visit(f"keys?actor=label&where={quote(where)}")
+        page.wait_for("1 of 3 searched keys", "#content")
+        assert page.text("[data-id=keys] b") == key
+    page.visit(f"history?actor=label&contains={quote(text)}")
+    page.wait_for("1 call found", "#content")
+    assert "2 searched values were cut" in page.text("#content")
+
+
+@pytest.mark.parametrize(
+    ("text", "count"), [("שלום", 80_000), ("سلام 1 " * 70_000, 1), ("שלום " * 90_000, 1)], ids=["lines", "phrases", "phrase"]
+)
+def test_a_large_state_in_a_right_to_left_script_is_shown(page, text, count):
+    name = f"script-{len(text)}"
+    page.node.register(Parcel, name=name, each="key")
+    page.node.actor_named(name, Parcel, key="ada").ask(Parcel.label, text, count)
+    page.visit(f"key?actor={name}&key=ada")
+    shown = "document.querySelector('[data-id=state] pre')?.textContent ?? ''"
+    eventually(
+        lambda: page.run(f"document.title.includes({name!r}) && ({shown}).split({text[:4]!r}).length - 1") == text.count(text[:4]) * count
+    )
+    page.node.actor_named(name, Parcel, key="ada").ask(Parcel.label, "done")
+    eventually(lambda: "done" in page.run(f"({shown}).slice(0, 99)"))

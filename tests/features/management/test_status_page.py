@@ -185,6 +185,27 @@ def test_the_page_begins_with_a_stuck_actor_and_a_phone_shows_its_error(browser:
         assert browser.run("document.documentElement.scrollWidth") == 390
 
 
+@pytest.mark.long
+@in_a_browser
+def test_without_a_quorum_the_page_calls_nothing_running(browser: Browser, tmp_path: Path) -> None:
+    cluster = FakeCluster()
+    cart = ActorStatus("cart", "keys", "", "unknown", 1, "", 0, 21, keys=1, active_keys=0)
+    queue = TaskQueueStatus("mail", running=1, workers=1)
+    job = JobStatus("report", "always", 1, runs=(JobRun(1.0, 1, "n2", 1.0, None, "running"),))
+    cluster.answers[Status] = attrs.evolve(STATUS, leader_id="", actors=(cart,), tasks=(queue,), jobs=(job,), stale_for=20.7)
+    cluster.answers[Subscribe] = lambda message: EventStream(message.capacity, lambda: None)
+    with contextlib.closing(HttpServer("127.0.0.1:0", node_app(cluster.service()), "n1")) as server:
+        browser.open(f"http://127.0.0.1:{server.port}/")
+        for part in ("#actors-part", "#tasks-part", "#jobs-part"):
+            browser.wait_for("at least 20\xa0s old", part)
+            assert "unknown" in browser.text(part)
+            assert not re.search("running|process", browser.text(part))
+        for width in (390, 1100):
+            browser.show(width, 800)
+            (tmp_path / f"stale-{width}.png").write_bytes(browser.picture("png"))
+            assert browser.run("document.documentElement.scrollWidth") <= width
+
+
 # Returns whether the 1 of "1 2" is drawn to the left of the 2, in each text of the jobs.
 IN_ORDER = """(() => {
   const texts = document.createTreeWalker($("jobs"), NodeFilter.SHOW_TEXT), found = []
