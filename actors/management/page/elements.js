@@ -46,14 +46,16 @@ const escaped = text => text.replace(UNSAFE, found => {
 const RIGHT_TO_LEFT = "\\u0590-\\u08ff\\ufb1d-\\ufdff\\ufe70-\\ufefc\\u{10800}-\\u{10fff}\\u{1e800}-\\u{1efff}"
 const PHRASE = new RegExp(`([${RIGHT_TO_LEFT}](?:[${RIGHT_TO_LEFT}\\u200c\\u200d ]*[${RIGHT_TO_LEFT}])?)`, "u")
 
-const ISOLATED_PHRASES = 1000  // of one text. The rest is isolated as a whole, since so many elements would freeze the page.
+// A browser needs minutes to lay out a large text in such a script. So its rest goes into blocks, which are laid out when they become visible.
+const WHOLE_TEXT = 10000, CHUNK = /.{1,2000}$|.{1,2000}\n|.{1,2000} |.{1,2000}/gsu
 
 // All text of the page passes here.
 function nodes(children) {
   const isolated = text => Object.assign(document.createElement("bdi"), {textContent: text})
   const parts = text => {
-    const all = escaped(text).split(PHRASE), rest = all.splice(2 * ISOLATED_PHRASES + 1).join("")
-    return [...all.map((part, at) => at % 2 ? isolated(part) : new Text(part)), ...rest ? [Object.assign(isolated(rest), {dir: "ltr"})] : []]
+    const safe = escaped(text), [first, ...rest] = safe.length > WHOLE_TEXT ? safe.match(CHUNK) : [safe]
+    return [...first.split(PHRASE).map((part, at) => at % 2 ? isolated(part) : new Text(part)),
+      ...rest.map(chunk => Object.assign(isolated(chunk), {dir: "ltr", className: "chunk"}))]
   }
   return children.flat(Infinity).filter(child => child != null).flatMap(child => child instanceof Node ? child : parts(String(child)))
 }
