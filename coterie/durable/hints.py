@@ -9,8 +9,6 @@ from uuid import UUID
 if TYPE_CHECKING:
     import typing_extensions
 
-    from coterie.durable.actor import AsyncClusterActor, ClusterActor
-
     A_co = typing_extensions.TypeVar("A_co", covariant=True, default=Any)
     S_co = typing_extensions.TypeVar("S_co", covariant=True, default=Any)
     R_co = typing_extensions.TypeVar("R_co", covariant=True, default=Any)
@@ -20,7 +18,6 @@ else:
     A_co = TypeVar("A_co", covariant=True)
 
 A = TypeVar("A")
-C = TypeVar("C", bound="ClusterActor[Any] | AsyncClusterActor[Any]")
 M = TypeVar("M")
 P = ParamSpec("P")
 S = TypeVar("S")

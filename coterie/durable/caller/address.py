@@ -7,7 +7,7 @@ import math
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, Literal, Self, cast, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, Literal, Self, TypeVar, cast, overload
 
 import pykka
 from opentelemetry.context import get_current
@@ -42,7 +42,6 @@ from coterie.durable.hints import (
     AddressForMessages,
     AddressOf,
     Awaited,
-    C,
     Key,
     M,
     M_contra,
@@ -77,6 +76,8 @@ from coterie.taskqueue.tasks import deferred
 
 if TYPE_CHECKING:
     from uuid import UUID
+
+C = TypeVar("C", bound="ClusterActor[Any] | AsyncClusterActor[Any]")
 
 
 def _in_event_loop() -> bool:
