@@ -22,7 +22,7 @@ LOWEST_TESTS := tests/features $(addprefix tests/unit/,actors/buffer actors/conf
 NOT_LOWEST := --ignore=tests/unit/test_docs.py
 
 .DEFAULT_GOAL := help
-.PHONY: help install test lint types contracts quick rest alone lowest lowest-install newest newest-install peers integration release long sim chaos chaos-actors chaos-examples chaos-tasks chaos-celery chaos-full chaos-damage chaos-bits chaos-replicas chaos-clients chaos-deploys compose-files seaweedfs containers stress failover calm endurance bench demo wheel package docs reference screenshots proto clean
+.PHONY: help install test lint types contracts quick rest alone lowest lowest-install newest newest-install peers integration release long sim chaos chaos-actors chaos-examples chaos-tasks chaos-celery chaos-full chaos-damage chaos-bits chaos-replicas chaos-clients chaos-deploys chaos-archive compose-files seaweedfs containers stress failover calm endurance bench demo wheel package docs reference screenshots proto clean
 
 help:
 	@echo "make test       linter, type checker, import contracts and the quick tests (creates the environment first)"
@@ -135,7 +135,7 @@ integration: install
 	$(BIN)/python -m pytest -n 3 --dist worksteal --durations 5 -m integration tests/features/upgrades tests/interop
 
 # tools/release.py declares the parts. PARTS has its arguments.
-release: install
+release: install seaweedfs
 	$(RELEASE) $(PARTS)
 
 long: release
@@ -176,6 +176,9 @@ chaos-replicas: install
 
 chaos-deploys: install
 	$(BIN)/python -m tests.chaos.deploys
+
+chaos-archive: install seaweedfs
+	$(BIN)/python -m tests.chaos.archive
 
 # This needs only Python's standard library, so it runs on a machine that has Docker and no .venv.
 containers:

@@ -24,7 +24,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from tests.support import networks
+from tests.support import networks, seaweed
 from tests.support.processes import disks
 from tests.support.releases import COMMITS
 
@@ -169,6 +169,7 @@ PARTS: Final = (
     module("chaos-clients", "tests.chaos.remote", root),
     module("chaos-replicas", "tests.chaos.replicas", root),
     module("chaos-deploys", "tests.chaos.deploys"),
+    module("chaos-archive", "tests.chaos.archive", seaweed.missing_requirement),
     module("stress", "tests.chaos.stress", root),
     module("failover", "tests.chaos.failover", GO),
     module("calm", "tests.chaos.calm"),
