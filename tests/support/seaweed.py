@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import signal
 import subprocess
 import tempfile
 from collections.abc import Iterator
@@ -77,6 +78,11 @@ class Seaweed:
             return connection.getresponse().status
         return 0
 
+    def pause(self) -> None:
+        """Let all requests hang, until `kill`."""
+        assert self._process
+        self._process.send_signal(signal.SIGSTOP)
+
     def kill(self) -> None:
         if self._process:
             self._process.kill()
@@ -86,12 +92,12 @@ class Seaweed:
 
 
 @contextlib.contextmanager
-def running_seaweed() -> Iterator[Seaweed]:
-    """Run a server, and give this process its variables."""
+def running_seaweed(directory: Path | None = None) -> Iterator[Seaweed]:
+    """Run a server, and give this process its variables. Its files stay only if you give their directory."""
     if reason := missing_requirement():
         (pytest.fail if os.environ.get(REQUIRED) else pytest.skip)(reason)
     with tempfile.TemporaryDirectory() as home:
-        server = Seaweed(Path(home))
+        server = Seaweed(directory or Path(home))
         try:
             server.start()
             with use_bucket(server.port):

@@ -113,9 +113,8 @@ def the_lineage() -> Lineage:
     return Lineage(store, names[0], "")
 
 
-def wait_base(after: float) -> float:
-    """Wait for a base that was taken after a time, and return its own time."""
-    return eventually(lambda: [base.time / 1000 for base in the_lineage().bases() if base.time > 1000 * after], "a base", PATIENCE)[0]
+def wait_base(after: float) -> None:
+    eventually(lambda: any(base.time > 1000 * after for base in the_lineage().bases()), "a new base", PATIENCE)
 
 
 def live(
@@ -153,10 +152,12 @@ def live(
             tell("stopped the bucket")
             _, first = eventually(status, "a leader", PATIENCE)
             kill_leader()
-            eventually(lambda: (now := status()) and now[1] > first + 3 * LOG_LENGTH, "the log drops its entries", 2 * PATIENCE)
+            eventually(lambda: (now := status()) and now[1] > first + 2 * LOG_LENGTH, "the log drops its entries", 2 * PATIENCE)
             bucket.start()
             tell("started the bucket")
-            gap = Operation(whole_until, wait_base(whole_until))
+            wait_base(whole_until)
+            wait_archived(time.time())
+            gap = Operation(whole_until, the_lineage().bases()[-1].time / 1000)
             for _ in range(kills - kills // 2 - 1):
                 kill_leader()
             writers.wait_progress(10)
@@ -211,7 +212,9 @@ def run(kills: int, count: int, seed: int, directory: Path, tell: Tell) -> Count
     """Return the figures. Raises AssertionError."""
     rng = random.Random(seed)
     key = new_secret()
-    with seaweed.running_seaweed() as bucket:
+    (directory / "key").write_text(key)  # After a violation, one can repeat the restore.
+    (directory / "bucket").mkdir()
+    with seaweed.running_seaweed(directory / "bucket") as bucket:
         hosts = ArchivedHosts(directory, key)
         try:
             histories, gap = live(hosts, bucket, kills, rng, tell)
@@ -219,7 +222,7 @@ def run(kills: int, count: int, seed: int, directory: Path, tell: Tell) -> Count
             hosts.kill(NODES)
         (directory / "histories.json").write_text(json.dumps(histories))
         hosts.check_logs()
-        for path in directory.rglob("*.log"):
+        for path in (*directory.glob("*.log"), *directory.glob("*/node.log")):
             assert not any(each in path.read_text() for each in (key, seaweed.KEY_ID, seaweed.SECRET)), f"{path} has a credential"
         restores = Restores(directory, key, histories, gap, tell)
         checked = restores.python("coterie", "check", URL)
@@ -227,9 +230,11 @@ def run(kills: int, count: int, seed: int, directory: Path, tell: Tell) -> Count
         (lineage,) = json.loads(checked.stdout)["lineages"]
         assert lineage["gaps"], "the outage has left no gap, so it was shorter than the log"
         operations = [operation for history in histories for operation in history]
+        in_gap = [each for each in operations if gap.began < each.began < gap.ended]
+        chosen = rng.sample(sorted(set(operations) - set(in_gap)), count) + rng.sample(in_gap, 2)
         # Each moment lies within an operation, so that the restore cuts it in two.
-        moments = [iso(int(1000 * rng.uniform(*operation))) for operation in rng.sample(operations, count)]
-        with ThreadPoolExecutor(3) as pool:
+        moments = [iso(int(1000 * rng.uniform(*operation))) for operation in chosen]
+        with ThreadPoolExecutor(4) as pool:
             figures = sum(pool.map(restores.check, itertools.count(), [None, *moments]), Counter[str]())
     figures["operations in restores"] = figures.pop("operations")
     return figures + Counter({"operations": len(operations), "killed leaders": kills, "gaps": len(lineage["gaps"])})
@@ -238,7 +243,7 @@ def run(kills: int, count: int, seed: int, directory: Path, tell: Tell) -> Count
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.chaos.archive", description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--kills", type=int, default=6, help="of leaders, at least 1 (%(default)s)")
-    parser.add_argument("--restores", type=int, default=20, help="at random moments, besides that of the latest state (%(default)s)")
+    parser.add_argument("--restores", type=int, default=20, help="at random moments, besides two in the gap and the latest (%(default)s)")
     parser.add_argument("--seed", type=int, default=int(time.time()), help="of the faults and the moments")
     given = parser.parse_args()
     if missing := seaweed.missing_requirement():
