@@ -256,7 +256,10 @@ class LmdbLog(LmdbStore):
         That is KeyError if another thread has just truncated or compacted the log, and StorageError if the entry was lost.
         """
         cursor = transaction.cursor(db=self._log)
-        if index < self._first or not cursor.last() or index > key_index(cursor.key()):
+        # A compaction is on the disk before it changes `_first`.
+        start = lmdb_search.find(self._environment, transaction, self._meta, KEY_START)
+        first = 1 if start is None else self._environment.unpack("its start", KEY_START, start, unpack_start)[0]
+        if index < max(first, self._first) or not cursor.last() or index > key_index(cursor.key()):
             return KeyError(f"entry {index}: the log holds {self._first}..{self._end[0]}")
         return self._environment.damaged(f"the log, in which entry {index} is missing,")
 
