@@ -211,7 +211,7 @@ ARCHIVE_FORKED: Final = Kind(
     "archive_forked",
     CLUSTER,
     NOTICE,
-    "A copy of this cluster has written to the same lineage, so the leader has begun a new one.",
+    "A copy of this cluster may have written to the same lineage, so the leader has begun a new one.",
     "Give the copy another archive, and delete the lineages that you don't need.",
 )
 REPLICA_ODD: Final = Kind(

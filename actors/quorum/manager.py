@@ -527,7 +527,9 @@ class QuorumManager:
         # A node that knows of a cluster only joins, and so never waits for the archive.
         joins = not decision.servers and (decision.saw or cluster_ids(membership.members))
         patience = LONG_WAIT if isinstance(founding, ReplicaFounding) else math.inf
-        if not joins and (obstacle := self._components.founding_obstacle()):
+        # Any other obstacle comes first. A silent host may have the cluster, and then a restore would make a second one.
+        is_agreeing = decision.servers or (decision.group if isinstance(founding, ReplicaFounding) else decision.founder)
+        if not joins and (obstacle := self._components.founding_obstacle()) and is_agreeing:
             patience = ARCHIVE_WAIT if decision.servers else patience
             decision = attrs.evolve(decision, servers=(), note=obstacle)
         is_news = decision.note != self._notes.get("founding", "")

@@ -99,7 +99,7 @@ def check(url: str, name: str | None, output: str | None) -> bool:
             moments = {"earliest": iso(earliest) if earliest else None, "latest": iso(checked.latest) if checked.latest else None}
             counts = {"bases": checked.bases, "segments": checked.segments}
             rows.append({"lineage": lineage.name, **moments, **counts, "gaps": checked.gaps, "damage": checked.damage})
-    remedy = "a running leader adds a base when it lacks an object, so delete a damaged one; `coterie restore` names a moment that works"
+    remedy = "delete a damaged object, and a running leader adds a base if it needs one; the finding stays until `archive_keep` has passed"
     findings = [
         {"where": row["lineage"], "kind": "object", "what": what, "remedy": remedy, "damage": True}
         for row in rows

@@ -12,6 +12,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import IO, Any, Final
 
@@ -26,10 +27,12 @@ from coterie.actors.raft.messages import GetRaftReport, RaftMessage, RaftReport,
 from coterie.actors.replication.messages import Topology
 from coterie.actors.reserve import require_spare
 from coterie.actors.runtime import Ref
-from coterie.node.archive.lineage import Lineage, lineages, new_name, origin_of
+from coterie.node.archive.lineage import CannotOpen, Lineage, lineages, new_name, origin_of
 from coterie.node.archive.stores import ArchiveError, Store, Unreadable, open_store
+from coterie.node.archive.terms import Terms
 from coterie.node.archive.writer import Forked, Writer, take_over
 from coterie.node.maintenance.backup import verify
+from coterie.node.maintenance.own_files import TERMS_FILE
 from coterie.node.warnings import RECENT
 from coterie.proto import backup, warning_kinds
 from coterie.proto.errors import WireError
@@ -45,8 +48,8 @@ ASK_PATIENCE: Final = 10.0
 STOP_PATIENCE: Final = 3.0  # A stopping node waits this long for its last upload.
 GRACE: Final = 10.0  # The status warns if the archive is this much more than `archive_interval` behind.
 FIRST_AUDIT: Final = 2.0  # The pause between audits doubles from here, because a copy of the cluster shows soon after a start.
-LONGEST_AUDIT_PAUSE: Final = 60.0  # A lineage with many objects waits longer.
-NAMES_PER_SECOND: Final = 25
+LONGEST_AUDIT_PAUSE: Final = 60.0
+NAMES_PER_SECOND: Final = 25  # This limits how often an audit lists the earlier segments again.
 BASE_PAUSE: Final = 2.0  # The next base waits this long, or four times as long as the last took. That doubles while bases don't help.
 LONGEST_BASE_PAUSE: Final = 300.0
 FRESH: Final = 5.0  # An empty archive allows a founding for this long.
@@ -76,6 +79,7 @@ class Archiver:
         self._config, self.log, self._raft, self._supervisor = config, log, raft, supervisor
         self._topology, self._cluster = topology, cluster
         self._notes = Log(f"coterie.{config.node_id}.archive", config.node_id, "archive")
+        self.terms = Terms(Path(config.data_dir) / TERMS_FILE)
         self._closed = threading.Event()
         self._finishes = False  # Whether to upload the last entries at the stop.
         self._threads = [
@@ -90,8 +94,9 @@ class Archiver:
         self._complete_at = 0.0  # A restore has all that was committed before this monotonic time.
         self._errors = dict.fromkeys(_JOBS, "")  # The last failure of each job, until it succeeds.
         self._events: dict[str, tuple[StatusWarning, float]] = {}  # {subject: (notice, when it ends)}
+        self._terms_at = 0.0
         self._founding_asked = -math.inf
-        self._founding = ("", -math.inf)  # The obstacle to a founding, and when we began to look for it.
+        self._founding = ("", -math.inf)  # The obstacle to a founding, and when we found that out.
 
     def start(self) -> None:
         for thread in self._threads:
@@ -178,15 +183,26 @@ class Archiver:
                 self._writer, self._complete_at, due = None, now, now
                 self._errors = dict.fromkeys(_JOBS, "")
                 self._term = term
+            self._note_terms(now)
             is_urgent = writer is not None and not self._errors["upload"] and self.log.last_index - writer.uploaded > EARLY
             if term and (now >= due or is_urgent) and self._cluster():
                 due = now + (interval if self._attempt("upload", self._catch_up) else min(interval, RETRY))
             elif not self.log.last_index and now < self._founding_asked + FRESH and now > self._founding[1] + 2 * RETRY:
-                self._founding = (self._look_before_founding(), now)
+                self._founding = (self._look_before_founding(), time.monotonic())
             if self._closed.wait(min(TICK, max(0.01, due - time.monotonic())) if term else TICK):
                 break
         if self._finishes and self._writer is not None:
             self._attempt("upload", self._catch_up)
+
+    def _note_terms(self, now: float) -> None:
+        """Followers do this too, since one may have to lead before an outage of the archive ends."""
+        if now < self._terms_at:
+            return
+        self._terms_at = now + min(RETRY, max(TICK, self._config.archive_interval))
+        with contextlib.suppress(*_EXPECTED):
+            report: RaftReport = self._raft.ask(GetRaftReport(), timeout=ASK_PATIENCE)
+            if not self._closed.is_set():
+                self.terms.note(self.log, report.term, min(report.commit_index, report.stored_index), now)
 
     def _catch_up(self) -> None:
         """Upload all that is committed now."""
@@ -194,15 +210,13 @@ class Archiver:
         commit = self._stored_commit()
         writer = self._writer
         if writer is None:
-            origin = hashlib.sha256(f"{self._cluster()}/{self._term // FORCED_TERMS}".encode()).hexdigest()[:8]  # `recover` changes it
-            writer = self._writer = take_over(self, self._open(), self._config.archive_key, origin, commit)
-            self._notes.info("this node writes the lineage %s of the archive", writer.lineage.name)
+            writer = self._writer = self._take_over(commit)
         elif writer is self._forked:
             left = writer.lineage
-            name = new_name(origin_of(left.name))
-            writer = self._writer = Writer(self, Lineage(left.store, name, self._config.archive_key), commit - 1, 0)
-            text = f"a copy of this cluster has written to the lineage {left.name} of the archive, so this cluster continues in {name}"
-            self._announce("fork", warning_kinds.ARCHIVE_FORKED(text))
+            writer = self._writer = Writer(
+                self, Lineage(left.store, new_name(origin_of(left.name)), self._config.archive_key), commit - 1, 0
+            )
+            self._announce_new(left.name, writer)
         gap = writer.gap
         while writer.upload(commit):
             if self._closed.is_set() and not self._finishes:
@@ -213,6 +227,23 @@ class Archiver:
         base = writer.base
         if not writer.why_not_whole and base is not None and max(writer.uploaded, base.last) >= commit:
             self._complete_at = began
+
+    def _take_over(self, commit: int) -> Writer:
+        origin = hashlib.sha256(f"{self._cluster()}/{self._term // FORCED_TERMS}".encode()).hexdigest()[:8]  # `recover` changes it
+        try:
+            writer = take_over(self, self._open(), self._config.archive_key, origin, commit)
+        except CannotOpen as error:
+            raise ArchiveError(f"{error}. To change the key on purpose, also set another path in COTERIE_ARCHIVE") from None
+        self._notes.info("this node writes the lineage %s of the archive", writer.lineage.name)
+        if writer.left:
+            self._announce_new(writer.left, writer)
+        return writer
+
+    def _announce_new(self, left: str, writer: Writer) -> None:
+        text = (
+            f"the lineage {left} of the archive may have objects of a copy of this cluster, so this one continues in {writer.lineage.name}"
+        )
+        self._announce("fork", warning_kinds.ARCHIVE_FORKED(text))
 
     def _stored_commit(self) -> int:
         """Return the last committed entry on this node's disk. A leader's own write may come last."""
@@ -239,10 +270,13 @@ class Archiver:
         if not found:
             return ""
         config = self._config
-        flags = "" if config.hosts else f" --id {as_argument(config.node_id)} --raft-addr {config.raft_addr}"
+        flags = f" --id {as_argument(config.node_id)} --raft-addr {config.raft_addr}" if not config.hosts else ""
+        is_alone = config.bootstrap_expect <= 1
+        where = "" if is_alone else " on only one replica, and only if no other one has its data; the others then join it"
         return (
             f"this node founds no cluster, because its directory is empty but its archive has data. To get the data back, stop the node and run "
-            f"`coterie restore {as_argument(url)} {as_argument(config.data_dir)}{flags}`. To begin anew on purpose, set another path in COTERIE_ARCHIVE, "
+            f"`coterie restore {as_argument(url)} {as_argument(config.data_dir)}{flags}`{where}. "
+            f"To begin anew on purpose, set another path in COTERIE_ARCHIVE, "
             f"or delete each lineage with `coterie archive delete {as_argument(url)} {found[-1]}`"
         )
 
@@ -256,13 +290,16 @@ class Archiver:
     def _tend(self, writer: Writer) -> None:
         """Look after a lineage for as long as this writer has it."""
         keep = self._config.archive_keep
-        audit_at = base_at = 0.0
+        audit_at = whole_at = base_at = 0.0
         audit_pause, base_pause = FIRST_AUDIT, BASE_PAUSE
         while writer is self._writer and writer is not self._forked:
             now = time.monotonic()
             if now >= audit_at:
-                passed = self._attempt("audit", lambda: self._audit(writer))
-                audit_at = time.monotonic() + (max(audit_pause, writer.listed / NAMES_PER_SECOND) if passed else RETRY)
+                whole = now >= whole_at
+                passed = self._attempt("audit", partial(self._audit, writer, whole))
+                audit_at = time.monotonic() + (audit_pause if passed else RETRY)
+                if passed and whole:
+                    whole_at = now + writer.listed / NAMES_PER_SECOND
                 audit_pause = min(2 * audit_pause, LONGEST_AUDIT_PAUSE, max(FIRST_AUDIT, keep / 7))
             elif not writer.needs_base(keep):
                 base_pause, self._errors["base"] = BASE_PAUSE, ""
@@ -274,10 +311,10 @@ class Archiver:
             if self._closed.wait(TICK):
                 return
 
-    def _audit(self, writer: Writer) -> None:
+    def _audit(self, writer: Writer, whole: bool) -> None:
         self._others = tuple(lineages(writer.lineage.store))
         try:
-            writer.audit()
+            writer.audit(whole)
             writer.prune(self._config.archive_keep)
         except Forked:
             self._forked = writer

@@ -6,6 +6,7 @@ So the digest of that entry, and of the entries without a time that follow it, i
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
@@ -63,10 +64,12 @@ def position_in(log: LogReader, index: int) -> Position:
 
 
 def oldest_time(log: LogReader) -> int:
-    """Return the time of the log's first entry that has one, or 0. Raises KeyError."""
-    first = log.first_index
-    times = (time_of(log.entries(each, each, 1)[0]) for each in range(first, min(log.last_index + 1, first + FARTHEST)))
-    return next(filter(None, times), 0)
+    """Return the time of the log's first entry that has one, or 0."""
+    while True:
+        with contextlib.suppress(KeyError):  # The log was compacted meanwhile.
+            first = log.first_index
+            times = (time_of(log.entries(each, each, 1)[0]) for each in range(first, min(log.last_index + 1, first + FARTHEST)))
+            return next(filter(None, times), 0)
 
 
 class Segment(NamedTuple):

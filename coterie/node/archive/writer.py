@@ -14,9 +14,9 @@ from typing import IO, Final, NamedTuple, Protocol
 from coterie.actors.raft.log import LogReader
 from coterie.node.archive.history import UNKNOWN, Position, Segment, oldest_time, position_in
 from coterie.node.archive.lineage import (
-    FOLDER,
     PART,
     BaseName,
+    CannotOpen,
     Lineage,
     Manifest,
     SegmentName,
@@ -26,6 +26,7 @@ from coterie.node.archive.lineage import (
     parse_segment,
 )
 from coterie.node.archive.stores import Store, Unreadable
+from coterie.node.archive.terms import Terms
 from coterie.proto.backup import BackupHeader
 
 SEGMENT_BYTES: Final = 4 << 20
@@ -39,6 +40,7 @@ class Leader(Protocol):
     """The node that writes."""
 
     log: LogReader
+    terms: Terms
 
     def confirmed_commit(self) -> int:
         """Return an index that includes all commits before this call. Raises NotLeader."""
@@ -59,17 +61,27 @@ def now_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-def _is_own(leader: Leader, head: Head, commit: int) -> bool | None:
-    """Return whether a head belongs to the leader's history. None: it may, but the log is too short to tell."""
-    if head.end.entry > commit:
+def _is_own(leader: Leader, end: Position, commit: int) -> bool | None:
+    """Return whether a position belongs to the leader's history. None: the log has dropped it."""
+    if end.entry > commit:
         return False
-    while True:
-        with contextlib.suppress(KeyError):  # The log was compacted meanwhile.
-            if head.end.entry >= leader.log.first_index - 1:
-                return not position_in(leader.log, head.end.entry).differs_from(head.end)
-            # What the log has dropped is older than what it keeps, unlike the objects of a copy that still writes.
-            is_older = head.end.term <= leader.log.term(leader.log.first_index - 1) and head.time <= oldest_time(leader.log) + SLACK
-            return None if is_older else False
+    with contextlib.suppress(KeyError):
+        return not position_in(leader.log, end.entry).differs_from(end)
+    return None
+
+
+def _may_continue(leader: Leader, heads: list[Head], is_only: bool) -> bool:
+    """Return whether a lineage has nothing but the leader's history."""
+    commit = leader.confirmed_commit()  # This comes after the listing, so no later leader has written what we found.
+    if not heads or any(_is_own(leader, head.end, commit) is False for head in heads):
+        return False
+    end, time = max(heads)
+    if _is_own(leader, end, commit):
+        return True
+    # A copy can begin the same term as its original. But what the log has dropped is older than what it keeps, unlike the objects of an
+    # original that still writes.
+    oldest = oldest_time(leader.log)
+    return is_only and leader.terms.reached(end.term, end.entry) and (not oldest or time <= oldest + SLACK)
 
 
 def _segment_head(lineage: Lineage, names: list[SegmentName]) -> Head:
@@ -82,22 +94,38 @@ def take_over(leader: Leader, store: Store, key: str, origin: str, stored: int) 
 
     Raises ArchiveError and NotLeader.
     """
-    candidates = [name for name in reversed(lineages(store)) if origin_of(name) == origin]
+    found = lineages(store)
+    candidates = [name for name in reversed(found) if origin_of(name) == origin]
     for name in candidates:
         lineage = Lineage(store, name, key)
         names, bases = lineage.last_segments(), lineage.bases()
         try:
             heads = [_segment_head(lineage, names)] if names else []
             manifests = [lineage.manifest(base) for base in bases[-1:]]
+        except CannotOpen:
+            raise
         except Unreadable:
             continue
         heads += [Head(manifest.end, manifest.began) for manifest in manifests]
-        commit = leader.confirmed_commit()  # This comes after the listing, so no later leader has written what we found.
-        verdicts = [_is_own(leader, head, commit) for head in heads]
-        if heads and False not in verdicts and (True in verdicts or len(candidates) == 1):
+        if _may_continue(leader, heads, len(candidates) == 1):
             number = max([*(each.number + 1 for each in names), *(manifest.segment for manifest in manifests)])
             return Writer(leader, lineage, heads[0].end.entry, number)
-    return Writer(leader, Lineage(store, new_name(origin), key), stored - 1, 0)
+    for other in (Lineage(store, name, key) for name in found[-1:]):
+        _require_key(other)
+    writer = Writer(leader, Lineage(store, new_name(origin), key), stored - 1, 0)
+    writer.left = next(iter(candidates), "")
+    return writer
+
+
+def _require_key(lineage: Lineage) -> None:
+    """Raise CannotOpen if a lineage has another key. A forgotten key must not upload the data as plain text."""
+    try:
+        for base in lineage.bases()[-1:]:
+            lineage.manifest(base)
+    except CannotOpen:
+        raise
+    except Unreadable:
+        pass
 
 
 class Writer:
@@ -110,7 +138,8 @@ class Writer:
         base: The latest base, once `audit` has found it.
         lacks: Why the latest state can't be restored, or "".
         gap: The entries that were last skipped, as (first, last).
-        listed: How many names the last audit has listed.
+        listed: How many names the last whole audit has listed.
+        left: The lineage of this cluster that the writer could not continue, or "".
     """
 
     def __init__(self, leader: Leader, lineage: Lineage, uploaded: int, number: int) -> None:
@@ -120,6 +149,9 @@ class Writer:
         self.lacks = "the leader has not looked at the objects yet"
         self.gap = (0, 0)
         self.listed = 0
+        self.left = ""
+        self._damaged: tuple[BaseName | None, str] = (None, "")  # A base that we have read again, and its damage.
+        self._audited = (0, 0)  # The last audit has found all entries up to this one, in the segments before this number.
         self._bytes = 0  # This is the size of all entries that this writer has uploaded.
         self._base_due_at = 0  # When `_bytes` reaches this, a base is due.
         self._pruned_to: BaseName | None = None
@@ -186,35 +218,45 @@ class Writer:
 
     # -- looking after the objects --------------------------------------------------------------------------------------------
 
-    def audit(self) -> None:
+    def audit(self, whole: bool = True) -> None:
         """Find out whether the latest state can be restored, mostly from the names of objects.
 
-        Raises Forked and NotLeader.
+        Args:
+            whole: List all segments since the base, and not only those since the last audit.
+
+        Raises:
+            Forked, NotLeader
         """
+        number = self._number  # This comes first, because `upload` changes it last.
         uploaded, size = self.uploaded, self._bytes
         bases = self.lineage.bases()
-        names: list[SegmentName] = []
         try:
             if not bases:
                 raise Unreadable("it has no base yet")
+            if bases[-1] == self._damaged[0]:
+                raise Unreadable(self._damaged[1])
             manifest = self.lineage.manifest(bases[-1])
-            names = [name for name in self.lineage.segments(manifest.segment) if name.last > manifest.end.entry]
+            whole = whole or bases[-1] != self.base or bool(self.lacks)
+            done, first_number = (manifest.end.entry, manifest.segment) if whole else self._audited
+            names = [name for name in self.lineage.segments(first_number) if name.last > manifest.end.entry]
             self._refuse_fork(manifest, names)
             if missing := set(manifest.parts) - set(self.lineage.store.names(self.lineage.parts_folder(bases[-1]))):
                 raise Unreadable(f"the object {min(missing)} is missing")
-            _require_entries(manifest.end.entry, uploaded, names)
+            _require_entries(done, uploaded, names)
         except Unreadable as error:
             self.lacks = str(error)
-        else:
+            return
+        if whole:
             self._base_due_at = size + max(REPLAY_BYTES, 2 * manifest.size) - sum(name.size for name in names)
-            self.base, self.lacks = bases[-1], ""
-        self.listed = len(bases) + len(names)
+            self.listed = len(bases) + len(names)
+        self._audited = (max(done, uploaded), number)
+        self.base, self.lacks = bases[-1], ""
 
     def _refuse_fork(self, manifest: Manifest, names: list[SegmentName]) -> None:
         lineage = self.lineage
         ends = [manifest.end, *([_segment_head(lineage, names).end] if names else [])]
         commit = self._leader.confirmed_commit()
-        if any(_is_own(self._leader, Head(end, 0), commit) is False for end in ends):
+        if any(_is_own(self._leader, end, commit) is False for end in ends):
             raise Forked
         self._compared &= {name.name for name in names}
         farthest: SegmentName | None = None
@@ -237,8 +279,11 @@ class Writer:
         anchor = old[-1]
         try:
             self._delete_before(anchor, bases)
-        except Unreadable:
+        except Unreadable as error:
             self._pruned_to = anchor  # Its successor gets the next chance.
+            self._damaged = (anchor, str(error))
+            if anchor == bases[-1]:
+                self.lacks = str(error)
             raise
         self._pruned_to = anchor
 
@@ -250,9 +295,8 @@ class Writer:
         doomed = [name for folder in parts if folder < lineage.parts_folder(anchor) for name in store.names(folder)]
         for folder in lineage.log_folders():
             names = {name: parse_segment(name) for name in store.names(f"{lineage.name}/log/{folder}")}
-            # Other names are left over from interrupted uploads, unless the folder is still in use.
-            is_closed = int(folder) < manifest.segment // FOLDER
-            doomed += [name for name, each in names.items() if (is_closed if each is None else each.last <= anchor.last)]
+            # Other names belong to unfinished uploads. One that is still under way fails, and is repeated.
+            doomed += [name for name, each in names.items() if each is None or each.last <= anchor.last]
             if any(each is not None and each.first > anchor.last for each in names.values()):
                 break
         earlier = [base.name for base in bases if base < anchor]

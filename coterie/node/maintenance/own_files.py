@@ -13,6 +13,7 @@ CHECKED_FILE: Final = "checked.json"
 UNHANDLED_FILE: Final = "unhandled.txt"  # in an old buffer, which only an operator may then delete
 STANDING_FILE: Final = "standing"  # in the buffer: how its shared state compares with that of the other replicas
 REPLACED_FILE: Final = "replaced"  # in the buffer: its first shared state must come from another node
+TERMS_FILE: Final = "terms.json"  # with an archive: how far each term has reached
 LOST_FILE: Final = "lost.json"  # the losses of a salvage, until `coterie recover` has shown them
 
 _NAMES: Final = node_id.HARMLESS | {
@@ -26,6 +27,7 @@ _NAMES: Final = node_id.HARMLESS | {
     presence.FAILED_FILE,
     CHECKED_FILE,
     LOST_FILE,
+    TERMS_FILE,
     MACHINE_FILE,
     PORTS_FILE,
     "raft",

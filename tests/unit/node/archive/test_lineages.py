@@ -2,6 +2,7 @@
 
 import io
 import random
+from copy import deepcopy
 
 import pytest
 
@@ -10,6 +11,7 @@ from coterie.actors.raft.log import MemoryLog
 from coterie.node.archive import reading, writer
 from coterie.node.archive.lineage import CannotOpen, Lineage, iso, lineages
 from coterie.node.archive.stores import Unreadable, open_store
+from coterie.node.archive.terms import Terms
 from coterie.node.archive.writer import DAY, Forked, take_over
 from coterie.proto import backup
 from coterie.proto.gomsgpack import time_from_unix
@@ -43,9 +45,13 @@ class Node:
     def __init__(self, world, entries=(), key=""):
         self.world, self.log, self.history, self.key = world, MemoryLog(), list(entries), key
         self.log.append(self.history)
+        self.term = 1
+        self.terms = Terms(world.root / "absent" / "terms.json")
 
     def copy(self):
-        return Node(self.world, self.history)
+        copy = Node(self.world, self.history)
+        copy.terms = deepcopy(self.terms)
+        return copy
 
     def confirmed_commit(self):
         return self.log.last_index
@@ -53,9 +59,10 @@ class Node:
     def append(self, count=1, timed=True):
         for _ in range(count):
             self.world.now += 1000
-            entry = LogEntry(len(self.history) + 1, 1, COMMAND, b"data", None, time_from_unix(self.world.now * 10**6))
-            self.history.append(entry if timed else LogEntry(entry.index, 1, NOOP, None))
+            entry = LogEntry(len(self.history) + 1, self.term, COMMAND, b"data", None, time_from_unix(self.world.now * 10**6))
+            self.history.append(entry if timed else LogEntry(entry.index, self.term, NOOP, None))
             self.log.append(self.history[-1:])
+            self.terms.note(self.log, self.term, self.log.last_index, 0.0)
         return self.world.now
 
     def lead(self):
@@ -84,6 +91,8 @@ def world(tmp_path, monkeypatch):
     monkeypatch.setattr(writer, "now_ms", lambda: world.now)
     monkeypatch.setattr("coterie.node.archive.stores.flush", lambda descriptor: None)
     monkeypatch.setattr("coterie.node.archive.stores.sync_directory", lambda path: None)
+    monkeypatch.setattr("coterie.node.archive.lineage.FOLDER", 3)
+    monkeypatch.setattr("coterie.node.archive.lineage.OVERLAP", 3)
     return world
 
 
@@ -117,7 +126,8 @@ def test_deposed_leaders_overlap_and_each_moment_is_a_prefix(world, seed):
             node.upload()
         if rng.random() < 0.15:
             node.base()
-        node.writer.audit()
+        node.writer.audit(whole=rng.random() < 0.3)
+        assert node.writer.why_not_whole == ""
     node.upload()
     for moment, index in moments.items():
         last, entries = world.restore(moment)
@@ -283,15 +293,97 @@ def test_nothing_is_pruned_in_favour_of_a_damaged_base(world):
     assert world.restore() == (3, node.history[2:])
 
 
-def test_a_lineage_has_one_key(world):
+def test_a_leader_replaces_its_only_base_once_it_finds_damage(world):
     node = founded(world)
-    plain = node.writer.lineage.name
-    with pytest.raises(CannotOpen, match="is not encrypted"):
-        world.restore(key="k" * 32)
-    node.key = "k" * 32
-    assert (encrypted := node.lead()) != plain
-    node.upload(), node.base()
-    assert world.restore(name=encrypted, key=node.key)[0] == 3
+    flip(world.objects("parts/*/*")[-1])
+    world.now += int(30 * DAY * 1000)
+    with pytest.raises(Unreadable):
+        node.writer.prune(WEEK)
+    node.writer.audit()
+    assert "is damaged" in node.writer.why_not_whole and node.writer.needs_base(WEEK)
+    node.base()
+    assert (node.writer.why_not_whole, world.restore()[0]) == ("", 2)
+
+
+def test_pruning_keeps_a_segment_that_straddles_the_base_and_no_unfinished_upload(world):
+    node = founded(world)
+    node.append(), node.base(), node.upload()
+    (unfinished := world.objects("log/*/*")[0].with_name(".1.part")).write_bytes(b"an erased key")
+    world.now += int(30 * DAY * 1000)
+    node.writer.prune(WEEK)
+    assert (world.restore(), unfinished.exists()) == ((4, node.history[3:]), False)
+
+
+def test_nothing_is_pruned_while_the_latest_state_is_missing(world):
+    node = founded(world)
+    node.upload(), node.base(), node.upload()
+    world.objects("log/*/*")[-1].unlink()
+    world.now += int(30 * DAY * 1000)
+    node.writer.audit()
+    node.writer.prune(WEEK)
+    assert len(world.objects("bases/*")) == 2
+
+
+def test_many_entries_need_a_base(world, monkeypatch):
+    monkeypatch.setattr(writer, "REPLAY_BYTES", 5000)
+    node = founded(world)
+    node.upload(10)
+    assert not node.writer.needs_base(WEEK)
+    node.upload(300)
+    assert node.writer.needs_base(WEEK)
+
+
+def test_a_short_audit_finds_a_recent_hole(world):
+    node = founded(world)
+    for _ in range(12):
+        node.upload()
+        node.writer.audit(whole=False)
+    node.upload(), node.upload()
+    world.objects("log/*/*")[-2].unlink()
+    node.writer.audit(whole=False)
+    assert "no object has the entry 15" in node.writer.why_not_whole
+
+
+@pytest.mark.parametrize("clock", [0, -60_000])
+def test_a_leader_continues_although_its_log_has_dropped_the_base(world, clock):
+    node = founded(world)
+    name = node.writer.lineage.name
+    world.now += clock
+    node.upload(3)
+    node.log.compact(node.log.last_index if not clock else 3)
+    assert node.lead() == name
+
+
+def test_a_copy_that_has_outrun_an_idle_original_leaves_its_lineage_alone(world):
+    node = founded(world)
+    copy = node.copy()
+    node.upload(3)
+    copy.term = 2
+    copy.append(30)
+    copy.log.compact(25)
+    assert copy.lead() != node.writer.lineage.name == copy.writer.left
+
+
+def test_the_ends_of_terms_outlast_a_restart_and_the_log(world):
+    node = Node(world)
+    node.terms = Terms(world.root / "terms.json")
+    node.append(4)
+    node.terms = Terms(world.root / "terms.json")
+    node.term = 2
+    node.append(2)
+    terms = Terms(world.root / "terms.json")
+    assert [terms.reached(*each) for each in [(1, 4), (1, 5), (2, 5), (3, 1)]] == [True, False, True, False]
+
+
+@pytest.mark.parametrize(("written", "given"), [("", "k" * 32), ("k" * 32, ""), ("k" * 32, "x" * 32)])
+@pytest.mark.parametrize("origin", ["0123abcd", "ffffffff"], ids=["same cluster", "restored cluster"])
+def test_a_leader_with_another_key_uploads_nothing(world, written, given, origin):
+    node = founded(world, written)
+    assert world.restore(key=written)[0] == 2
+    with pytest.raises(CannotOpen):
+        world.restore(key=given)
+    with pytest.raises(CannotOpen):
+        take_over(node, world.store, given, origin, node.log.last_index)
 
 
 def test_an_object_under_another_name_is_refused(world):
