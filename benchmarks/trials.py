@@ -47,6 +47,7 @@ TRIALS: Final = (
     System("keys", ("benchmarks.keys",), seconds=600.0, long=True),
     System("many-keys", ("benchmarks.many_keys",), seconds=1800.0, long=True),
     System("rows", ("benchmarks.key_rows", "--json"), seconds=900.0, long=True),
+    System("archive", ("benchmarks.archive", "--json"), seconds=1200.0, long=True),
     System("overload", ("benchmarks.overload", "--json"), seconds=900.0, long=True),
     System("sizing", ("benchmarks.sizing", "--json"), seconds=600.0, long=True),
     System("throttled", ("benchmarks.throttled", "--json"), seconds=900.0, long=True),
