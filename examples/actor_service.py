@@ -123,7 +123,8 @@ def main(options: argparse.Namespace) -> None:
         with http_server(node, http) as server:
             threading.Thread(target=server.serve_forever, daemon=True).start()
             print_line(f"READY {options.id} at http://127.0.0.1:{http}")
-            stopping.wait()
+            while not stopping.wait(0.5):  # Python can miss a signal during an endless wait
+                pass
             server.shutdown()
     finally:
         pykka.ActorRegistry.stop_all()

@@ -100,7 +100,8 @@ def main() -> None:
             cluster.ref.ask(RegisterHandler(Billing, name="billing", topics="orders.*"))
             cluster.ref.ask(RegisterHandler(Cart, name="cart", each="key", history=3600))
             print_line("READY")
-            stopping.wait()
+            while not stopping.wait(0.5):  # Python can miss a signal during an endless wait
+                pass
             complete.set()  # an interrupted demonstration must not wait for its reports
     finally:
         warehouse.stop()

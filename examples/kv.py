@@ -150,7 +150,8 @@ def main() -> None:
         server = ThreadingHTTPServer(("127.0.0.1", http), Api)
         threading.Thread(target=server.serve_forever, daemon=True).start()
         print_line(f"READY {options.id}")
-        done.wait()
+        while not done.wait(0.5):  # Python can miss a signal during an endless wait
+            pass
         server.shutdown()
     handler.stop()
 

@@ -124,7 +124,8 @@ def main() -> None:
     with Cluster(config) as cluster:
         threading.Thread(target=job.follow, args=(cluster,), daemon=True).start()
         print_line(f"READY {options.id}")
-        done.wait()
+        while not done.wait(0.5):  # Python can miss a signal during an endless wait
+            pass
         job.stop()
 
 

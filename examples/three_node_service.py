@@ -150,7 +150,8 @@ def main() -> None:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         threading.Thread(target=show_events, args=(cluster,), daemon=True).start()
         print_line(f"READY {options.id} listening at :{http} — endpoints: /healthz /status /write /publish")
-        done.wait()
+        while not done.wait(0.5):  # Python can miss a signal during an endless wait
+            pass
         server.shutdown()
         server.server_close()
 

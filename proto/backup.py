@@ -130,7 +130,10 @@ class Backup:
         return io.BufferedReader(_Pieces(self._stream, self._snapshot))
 
     def extend(self, entries: Iterable[LogEntry]) -> None:
-        """Add later entries, and store them behind the end of the file, which is then no valid backup."""
+        """Add later entries.
+
+        They are stored behind the end of the file, which is then no valid backup.
+        """
         for some in _portions(entries):
             self._entries.append(self._stream.seek(0, io.SEEK_END))
             self._stream.write(encode_frame(ENTRIES, some))

@@ -427,7 +427,10 @@ def time_from_unix(nanoseconds: int) -> bytes:
 
 
 def unix_milliseconds(data: bytes) -> int:
-    """Convert a time of Go to milliseconds since 1970. No time, or an earlier one, gives 0."""
+    """Convert a time of Go to milliseconds since 1970.
+
+    No time, or an earlier one, gives 0.
+    """
     if not is_binary_time(data):
         return 0
     _, seconds, fraction, _ = _BINARY.unpack_from(data)

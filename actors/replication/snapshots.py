@@ -51,7 +51,7 @@ class Snapshots:
         return self._installing
 
     def streamed(self, message: StreamedBatches) -> None:
-        """Pass on streamed batches, but only after an installation, which may have them already."""
+        """Pass on streamed batches after an installation, which may have them."""
         if self._installing:
             self._held.append(message)
         else:

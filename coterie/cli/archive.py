@@ -1,4 +1,7 @@
-"""The commands for an archive, and its part in `check` and `restore`. They need no running node."""
+"""The commands for an archive, and its part in `check` and `restore`.
+
+They need no running node.
+"""
 
 from __future__ import annotations
 

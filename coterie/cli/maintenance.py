@@ -100,7 +100,10 @@ def check(path: str, lineage: str | None, repl_buffer_dir: Path | None, output: 
 
 
 def _names_archive(path: str, *flags: str | None) -> bool:
-    """Return whether an argument is an archive's URL. If not, refuse the flags for archives."""
+    """Return whether an argument is an archive's URL.
+
+    If not, refuse the flags for archives.
+    """
     from coterie.actors.config.archive import is_archive
 
     if is_archive(path) and not os.path.lexists(path):

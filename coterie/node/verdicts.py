@@ -145,7 +145,7 @@ def _counted(standing: Standing, reports: Mapping[str, Report], voters: Collecti
 
 
 def _independent(standing: Standing, counted: Mapping[str, Report]) -> dict[str, Votes]:
-    """Return the votes of the copies that were taken before the first open difference.
+    """Return the votes of the copies from before the first open difference.
 
     A later copy would agree with its source from then on, whether that is right or not.
     """

@@ -1,5 +1,6 @@
-"""Runs the archive's two threads in a node. Nothing in the node ever waits for them.
+"""Runs the archive's two threads in a node.
 
+Nothing in the node ever waits for them.
 One thread uploads the committed entries. The other takes bases, audits and prunes, which can take long. Both rest unless the node leads.
 """
 
@@ -149,7 +150,10 @@ class Archiver:
         self._events[subject] = (notice, time.monotonic() + RECENT)
 
     def _attempt(self, job: str, work: Callable[[], object]) -> bool:
-        """Do some work, and keep its failure for the status. Returns whether it succeeded."""
+        """Do some work, and keep its failure for the status.
+
+        Returns whether it succeeded.
+        """
         try:
             work()
         except NotLeader:
@@ -195,7 +199,7 @@ class Archiver:
             self._attempt("upload", self._catch_up)
 
     def _note_terms(self, now: float) -> None:
-        """Followers do this too, since one may have to lead before an outage of the archive ends."""
+        """Note the terms on followers too, since one may lead before an outage ends."""
         if now < self._terms_at:
             return
         self._terms_at = now + min(RETRY, max(TICK, self._config.archive_interval))
@@ -246,7 +250,10 @@ class Archiver:
         self._announce("fork", warning_kinds.ARCHIVE_FORKED(text))
 
     def _stored_commit(self) -> int:
-        """Return the last committed entry on this node's disk. A leader's own write may come last."""
+        """Return the last committed entry on this node's disk.
+
+        A leader's own write may come last.
+        """
         report: RaftReport = self._raft.ask(GetRaftReport(), timeout=ASK_PATIENCE)
         commit = min(report.commit_index, report.stored_index)
         if report.term != self._term or not commit:

@@ -33,12 +33,15 @@ class Position(NamedTuple):
 
 
 def time_of(entry: LogEntry) -> int:
-    """Return when the leader appended an entry, in milliseconds since 1970. 0: it has no time."""
+    """Return an entry's time in milliseconds since 1970, or 0 if it has none."""
     return unix_milliseconds(entry.appended_at)
 
 
 def _mark(backwards: Iterable[LogEntry], before: bytes) -> bytes:
-    """Return the mark after some entries, which come last first and follow the mark `before`."""
+    """Return the mark after some entries.
+
+    They come last first, and follow the mark `before`.
+    """
     needed = []
     mark = before
     for entry in backwards:
@@ -101,5 +104,5 @@ class Segment(NamedTuple):
         return self.before.entry <= position.entry <= self.last and self.position(position.entry).differs_from(position)
 
     def forks_from(self, other: Segment) -> bool:
-        """Return whether two segments that touch or overlap belong to different histories."""
+        """Return whether two touching segments belong to different histories."""
         return self.contradicts(other.position(other.last)) or other.contradicts(self.position(self.last))

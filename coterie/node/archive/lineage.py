@@ -1,5 +1,6 @@
-"""Names, writes and reads the objects of one lineage (docs/internals/formats.md, "Archive").
+"""Names, writes and reads the objects of one lineage.
 
+docs/internals/formats.md, "Archive", has their format.
 An object's name ends with its checksum, so no writer can replace another one's object. Times are milliseconds since 1970.
 """
 
@@ -42,12 +43,18 @@ def iso(time: int) -> str:
 
 
 def lineages(store: Store) -> list[str]:
-    """Return the names of all lineages, the oldest first. Other folders may be other archives."""
+    """Return the names of all lineages, the oldest first.
+
+    Other folders may be other archives.
+    """
     return [name for name in store.folders("") if _LINEAGE.fullmatch(name)]
 
 
 def new_name(origin: str) -> str:
-    """Name a new lineage. `origin` has eight hexadecimal digits that identify its cluster."""
+    """Name a new lineage.
+
+    `origin` has eight hexadecimal digits that identify its cluster.
+    """
     return f"{datetime.now(UTC):%Y%m%dT%H%M%SZ}-{origin}-{secrets.token_hex(3)}"
 
 
@@ -56,7 +63,10 @@ def origin_of(name: str) -> str:
 
 
 class BaseName(NamedTuple):
-    """The name of a base's manifest. The base ends with the entry `last`, and was taken at `time`."""
+    """The name of a base's manifest.
+
+    The base ends with the entry `last`, and was taken at `time`.
+    """
 
     last: int
     time: int
@@ -64,7 +74,10 @@ class BaseName(NamedTuple):
 
 
 class SegmentName(NamedTuple):
-    """The name of a segment. Its entries have `size` bytes, and the newest is from `time`, which may be 0."""
+    """The name of a segment.
+
+    Its entries have `size` bytes, and the newest is from `time`, which may be 0.
+    """
 
     first: int
     last: int
@@ -110,7 +123,7 @@ class Lineage:
         return sorted(BaseName(int(each[1]), int(each[2]), each[0]) for each in found)
 
     def segments(self, number: int = 0) -> list[SegmentName]:
-        """Return the segments from this number on, and some earlier ones, in the order of their entries."""
+        """Return the segments from about this number on, ordered by their entries."""
         lowest = f"{max(0, number - OVERLAP) // FOLDER:09}"
         return self._segments_in(folder for folder in self.log_folders() if folder >= lowest)
 

@@ -1,4 +1,4 @@
-"""Joins a base and the later segments of a lineage into a backup, and checks a whole lineage.
+"""Joins a base and later segments into a backup, and checks a lineage.
 
 Segments of different leaders may overlap. They agree unless a copy of the cluster has written some of them, which we call a fork.
 """
@@ -25,7 +25,10 @@ SIDE_BY_SIDE: Final = 16  # So many requests for segments are under way at once.
 
 
 class Extent(NamedTuple):
-    """The earliest and the latest moment of a lineage, as its names tell. Both are 0 without a base."""
+    """The earliest and the latest moment of a lineage, as its names tell.
+
+    Both are 0 without a base.
+    """
 
     name: str
     earliest: int
@@ -43,7 +46,10 @@ def extent_of(store: Store, name: str) -> Extent:
 
 
 def choose(store: Store, name: str | None) -> str:
-    """Return the named lineage, or the only one. Raises InvalidRequest and ArchiveError."""
+    """Return the named lineage, or the only one.
+
+    Raises InvalidRequest and ArchiveError.
+    """
     names = lineages(store)
     if not names:
         raise InvalidRequest(f"{store.url} has no archive; give the URL that the cluster has in COTERIE_ARCHIVE")
@@ -84,7 +90,9 @@ def _fork(name: SegmentName) -> str:
 
 
 def entries_after(lineage: Lineage, base: Position, names: Sequence[SegmentName], note: Callable[[str], object]) -> Iterator[LogEntry]:
-    """Yield all entries after a base. Raises Unreadable at the first that is missing or in doubt.
+    """Yield all entries after a base.
+
+    Raises Unreadable at the first that is missing or in doubt.
 
     Args:
         note: Takes the damage of a segment whose entries others have too.
@@ -218,7 +226,10 @@ class Checked:
 
 
 def check(lineage: Lineage, scratch: IO[bytes]) -> Checked:
-    """Read all objects, and join the latest state. Raises ArchiveError if that is impossible."""
+    """Read all objects, and join the latest state.
+
+    Raises ArchiveError if that is impossible.
+    """
     bases, names = lineage.bases(), lineage.segments()
     checked = Checked(len(bases), len(names))
     ends = []

@@ -36,7 +36,10 @@ class Store(Protocol):
         """Return the whole names of all objects in a folder and below it, sorted."""
 
     def folders(self, folder: str) -> list[str]:
-        """Return the last parts of the names of the folders in a folder, sorted. The root is ""."""
+        """Return the names of the folders directly in a folder, sorted.
+
+        The root is "".
+        """
 
     def delete(self, names: Sequence[str]) -> None:
         """Delete objects. A missing one is no error."""
@@ -54,14 +57,17 @@ def open_store(url: str) -> Store:
 
 
 class Directory:
-    """A `Store` in a directory. It never creates the root, which may be a missing mount."""
+    """A `Store` in a directory.
+
+    It never creates the root, which may be a missing mount.
+    """
 
     def __init__(self, url: str, root: Path) -> None:
         self.url, self._root = url, root
 
     @contextlib.contextmanager
     def _errors(self) -> Iterator[None]:
-        """Convert errors, and look for the root afterwards, so that its absence is never taken for an empty folder."""
+        """Convert errors, and never take a missing root for an empty folder."""
         try:
             try:
                 yield

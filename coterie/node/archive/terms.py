@@ -1,4 +1,4 @@
-"""Remembers how far each term of the node's history reached, after the log has dropped it.
+"""Remembers how far each term reached, after the log has dropped it.
 
 A copy of a cluster begins a new term, while its original continues the old one. So entries beyond a term's end belong to another history.
 """
@@ -20,8 +20,9 @@ SAVE_PAUSE: Final = 10.0  # Within a term, the file changes at most once in so m
 
 
 class Terms:
-    """The terms that this node has taken part in while it had an archive. One thread may change them.
+    """The terms that this node has taken part in while it had an archive.
 
+    One thread may change them.
     A lost or outdated file only makes a leader begin a lineage where it could have continued one.
     """
 

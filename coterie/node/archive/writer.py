@@ -62,7 +62,7 @@ def now_ms() -> int:
 
 
 def _is_own(leader: Leader, end: Position, commit: int) -> bool | None:
-    """Return whether a position belongs to the leader's history. None: the log has dropped it."""
+    """Return whether a position is in the leader's history, or None if unknown."""
     if end.entry > commit:
         return False
     with contextlib.suppress(KeyError):
@@ -118,7 +118,10 @@ def take_over(leader: Leader, store: Store, key: str, origin: str, stored: int) 
 
 
 def _require_key(lineage: Lineage) -> None:
-    """Raise CannotOpen if a lineage has another key. A forgotten key must not upload the data as plain text."""
+    """Raise CannotOpen if a lineage has another key.
+
+    A forgotten key must not upload the data as plain text.
+    """
     try:
         for base in lineage.bases()[-1:]:
             lineage.manifest(base)
@@ -166,7 +169,10 @@ class Writer:
     # -- segments -------------------------------------------------------------------------------------------------------------
 
     def upload(self, commit: int) -> bool:
-        """Upload one segment with entries up to `commit`, if there are any. Returns whether it did."""
+        """Upload one segment with entries up to `commit`, if there are any.
+
+        Returns whether it did.
+        """
         if self.uploaded >= commit:
             return False
         log = self._leader.log
@@ -219,7 +225,7 @@ class Writer:
     # -- looking after the objects --------------------------------------------------------------------------------------------
 
     def audit(self, whole: bool = True) -> None:
-        """Find out whether the latest state can be restored, mostly from the names of objects.
+        """Find out from the objects' names whether the latest state can be restored.
 
         Args:
             whole: List all segments since the base, and not only those since the last audit.
@@ -271,7 +277,10 @@ class Writer:
                 farthest = name
 
     def prune(self, keep: float) -> None:
-        """Delete what only a restore to more than `keep` seconds ago would need. Call `audit` first."""
+        """Delete what only a restore to more than `keep` seconds ago would need.
+
+        Call `audit` first.
+        """
         bases = self.lineage.bases()
         old = [base for base in bases if base.time <= now_ms() - 1000 * keep]
         if not old or self.why_not_whole or old[-1] == self._pruned_to:
@@ -307,7 +316,7 @@ class Writer:
 
 
 def _require_entries(done: int, last: int, names: list[SegmentName]) -> None:
-    """Raise Unreadable unless the segments have all entries after `done`, up to `last`."""
+    """Raise Unreadable unless the segments continue from `done` to `last`."""
     for name in names:
         if name.first <= done + 1:
             done = max(done, name.last)

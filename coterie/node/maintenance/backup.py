@@ -232,7 +232,7 @@ def restore(
 
 
 def _clear_unused(directory: Path, buffer_path: Path | None) -> None:
-    """Empty the directory of a stopped node that has only waited, as for its archive, and never had an entry or a vote."""
+    """Empty the directory of a stopped node that never had an entry or a vote."""
     if not (directory / NODE_FILE).exists():
         return
     with suppress(StorageError, OSError), stopped_node(directory, buffer_path) as node:
