@@ -1,5 +1,6 @@
 """Operators find the calls that run, fail or are slow, without knowing their keys."""
 
+import math
 import threading
 import time
 
@@ -115,3 +116,34 @@ def test_a_search_finds_the_mailbox_in_which_a_message_waits(node, monkeypatch, 
     assert search("order-8") == ([], False)
     monkeypatch.setattr(call_queries, "SEARCHED_MESSAGES", 1)
     assert search("order-7") == ([], True)
+
+
+class Patient(ClusterActor[int]):
+    def pay(self, limits: dict[str, int]) -> None:
+        self.node.using(**limits).step("charge", lambda: decline("visa"))
+
+
+@pytest.mark.parametrize("key", ["ada", None])
+@pytest.mark.parametrize(
+    ("options", "limits", "attempts_left"),
+    [
+        ({"retries": 4}, {}, 4),
+        ({"retries": math.inf}, {}, None),
+        ({"finish": True}, {}, None),
+        ({"finish": True}, {"give_up_after": 7200}, None),
+        ({"strict": True}, {}, None),
+        ({"strict": True}, {"attempts": 3}, 2),
+        ({"strict": True}, {"attempts": 3, "give_up_after": 7200}, 2),
+    ],
+)
+def test_a_stuck_call_says_when_it_gives_up(node, tmp_path, key, options, limits, attempts_left):
+    name = tmp_path.name
+    node.register(Patient, name=name, each=key and "key", backoff=600, **options)
+    sent = time.time()
+    node.actor_named(name, Patient, key=key).tell(Patient.pay, limits)
+    [call] = eventually(lambda: [each for each in read(node, "actor-calls", name)["calls"] if each["retryAt"]])
+    assert call["givesUp"]["attemptsLeft"] == attempts_left
+    if "give_up_after" in limits:
+        assert sent - 1 <= call["givesUp"]["at"] - 7200 <= time.time() + 1
+    else:
+        assert call["givesUp"]["at"] is None
