@@ -2,7 +2,7 @@
 FROM python:3.12-slim AS build
 WORKDIR /source
 COPY . .
-RUN python -m venv /opt/coterie && /opt/coterie/bin/pip install --no-cache-dir --disable-pip-version-check '.[gocluster]'
+RUN python -m venv /opt/coterie && /opt/coterie/bin/pip install --no-cache-dir --disable-pip-version-check '.[gocluster,s3]'
 
 FROM python:3.12-slim
 # The base image has no bytecode of the standard library, so each start would compile it.
