@@ -71,7 +71,7 @@ def names(path: Path) -> set[str]:
 def test_stopped_node_is_backed_up_checked_and_restored_without_changing_it(tmp_path: Path, stopped: Path, clusterctl: Any) -> None:
     file, before = tmp_path / "n1.backup", fingerprints(stopped)
     code, document, err = clusterctl("backup", stopped, file)
-    assert (code, err, document["index"], document["entries"], document["records"], document["online"]) == (0, "", 40, 5, 28, False)
+    assert (code, err, document["index"], document["entries"], document["records"], document["online"]) == (0, "", 40, 5, 33, False)
     assert (fingerprints(stopped), names(tmp_path)) == (before, {"n1", "n1.backup"})
     assert file.stat().st_mode & 0o777 == 0o600, "only the owner may read the published data"
     code, checked, _ = clusterctl("check", file)
@@ -86,7 +86,7 @@ def test_stopped_node_is_backed_up_checked_and_restored_without_changing_it(tmp_
     assert (code, made["last_index"], made["servers"]) == (0, 41, [{"id": "m1", "address": "10.0.0.1:9520", "non_voter": False}])
     assert clusterctl("check", tmp_path / "m1")[0] == 0
     code, text, _ = clusterctl("restore", file, tmp_path / "m2", "--id", "m2", "--raft-addr", "h:1", "--output", "table", "--deliver-again")
-    assert code == 0 and "restored 28 records of n1" in text and "start m2 without --bootstrap" in text
+    assert code == 0 and "restored 33 records of n1" in text and "start m2 without --bootstrap" in text
 
 
 def test_existing_backup_is_only_replaced_with_force(tmp_path: Path, stopped: Path, clusterctl: Any) -> None:

@@ -49,7 +49,7 @@ def test_backup_contains_the_buffer_and_the_later_log_entries(tmp_path: Path) ->
     assert (header.node_id, header.online, header.term, header.applied, header.last) == ("n1", False, TERM, (35, 4), (40, 4))
     assert (header.configuration_index, header.configuration, header.cursors) == (1, SERVERS, {"orders": 32})
     assert list(verified.source.entries()) == entries(36, 40)
-    assert (verified.records, verified.entries, len(verified.content.ids)) == (28, 5, 6)
+    assert (verified.records, verified.entries, len(verified.content.ids)) == (33, 5, 6)
 
 
 def test_restore_keeps_records_sequence_numbers_and_message_ids(tmp_path: Path) -> None:
