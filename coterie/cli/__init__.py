@@ -7,6 +7,8 @@ A service can add the commands to its own command line: `commands` is a click gr
 
 from __future__ import annotations
 
+import contextlib
+import errno
 import os
 import sys
 from collections.abc import Callable, Sequence
@@ -16,7 +18,7 @@ from typing import Any, TextIO
 import click
 
 from coterie import __version__
-from coterie.cli import actors, archive, cache, cluster, data, jobs, maintenance, state, tasks, tls_export, ui
+from coterie.cli import actors, archive, cache, cluster, data, jobs, maintenance, state, streams, tasks, tls_export, ui
 from coterie.cli.choice import ask_node, development_directory, one_secret
 from coterie.cli.flags import FILE_OR_STREAM, LOG, OUTPUT, PATH, PATH_TEXT, SETTINGS, command, examples, flag, typed_flags, variable_of
 from coterie.cli.invocation import Program, hide_secret
@@ -246,7 +248,16 @@ def main(arguments: Sequence[str] | None = None) -> None:
     sys.stderr = sys.stderr or _devnull()
     if arguments is None:
         hide_secret()
-    sys.exit(_run(commands, list(sys.argv[1:] if arguments is None else arguments), program()))
+        sys.stdout = streams.waiting(sys.stdout)
+    code = _run(commands, list(sys.argv[1:] if arguments is None else arguments), program())
+    with contextlib.suppress(ValueError):  # the stream is closed
+        for stream in (sys.stdout, sys.stderr):
+            try:
+                stream.flush()
+            except OSError as error:
+                if error.errno == errno.EIO:  # its terminal is gone, and Python's own flush would change the exit code to 120
+                    os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
+    sys.exit(code)
 
 
 def _run(command: click.Command, arguments: list[str], name: str) -> int:

@@ -13,7 +13,7 @@ import stat
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from typing import IO, Any, Final
+from typing import IO, Any, Final, TextIO
 
 from coterie.cli.output import CommandError
 
@@ -84,6 +84,15 @@ class _Blocking(io.RawIOBase):
         while (count := self._stream.write(data)) is None:
             select.select([], [self], [])
         return int(count)
+
+
+def waiting(output: TextIO) -> TextIO:
+    """Return standard output, or a stand-in that waits if it is non-blocking."""
+    with contextlib.suppress(OSError, ValueError):  # it has no descriptor
+        if not os.get_blocking(output.fileno()):
+            raw = _Blocking(io.FileIO(output.fileno(), "w", closefd=False))
+            return io.TextIOWrapper(io.BufferedWriter(raw), output.encoding, output.errors, line_buffering=True)
+    return output
 
 
 @contextlib.contextmanager

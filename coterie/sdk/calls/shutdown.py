@@ -65,7 +65,7 @@ _Endless = TypeVar("_Endless", bound=Endless)
 
 _watched: Final[weakref.WeakSet[Stoppable]] = weakref.WeakSet()
 # This maps each stream of the application to the name of the actor that it follows, or to "".
-_streams: Final[weakref.WeakKeyDictionary[Endless, str]] = weakref.WeakKeyDictionary()
+_streams: Final[weakref.WeakKeyDictionary[Endless, tuple[str, weakref.ref[object] | None]]] = weakref.WeakKeyDictionary()
 forks.reset_after_fork(_streams.clear)
 
 
@@ -228,7 +228,11 @@ def watch_server() -> None:
 
 def end_with_server(stream: _Endless, actor: str = "") -> _Endless:
     """Keep a stream from holding up the stop of uvicorn, and return it."""
-    _streams[stream] = actor
+    task = None
+    if (asyncio := sys.modules.get("asyncio")) is not None:
+        with contextlib.suppress(RuntimeError):  # this thread has no event loop
+            task = asyncio.current_task()
+    _streams[stream] = actor, None if task is None else weakref.ref(task)
     watch_server()
     return stream
 
@@ -239,18 +243,26 @@ def outlast_server(stream: _Endless) -> _Endless:
     return stream
 
 
-async def _end_streams(requests: Collection[object]) -> None:
+async def _end_streams(requests: Collection[object], connections: Collection[object]) -> None:
     """Interrupt each stream whose grace has passed, until no request is open.
 
     It repeats that, because a request may read again, or open another stream.
+    We can't tell whether a stream of another task or thread serves a response or the lifespan, and an error in the lifespan would fail
+    all requests. So such a stream ends only when nothing but streaming responses holds up the stop.
     """
     import asyncio
 
     began = time.monotonic()
     while requests:
         grace_of = functools.cache(_grace_of)  # Thousands of streams may follow one class.
+        cycles = (getattr(connection, "cycle", None) for connection in connections)
+        only_streaming = {each.response_started for each in cycles if each is not None and not each.response_complete} == {True}
         for reference in _streams.keyrefs():
-            if (stream := reference()) is not None and time.monotonic() - began >= grace_of(_streams.get(stream, "")):
+            if (stream := reference()) is None or (known := _streams.get(stream)) is None:
+                continue
+            actor, task = known
+            is_of_request = task is not None and task() in requests
+            if (is_of_request or only_streaming) and time.monotonic() - began >= grace_of(actor):
                 stream._interrupt(
                     Unreachable("this process's web server is stopping; end the response, so that its client resumes elsewhere")
                 )
@@ -278,8 +290,8 @@ def _watch_uvicorn(server: Any) -> None:
         from coterie.sdk.futures import resolved
 
         # uvicorn waits for its open requests before it ends the lifespan, in which the cluster would end their streams.
-        requests = getattr(getattr(self, "server_state", None), "tasks", ())
-        ending_streams = asyncio.create_task(_end_streams(requests if _ends_process(self) else ()))
+        state = getattr(self, "server_state", None) if _ends_process(self) else None
+        ending_streams = asyncio.create_task(_end_streams(getattr(state, "tasks", ()), getattr(state, "connections", ())))
         try:
             await shutdown(self, *args, **kwargs)
         finally:

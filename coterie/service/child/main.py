@@ -107,6 +107,9 @@ class _Child:
     def serve(self, memory: Callable[[], int]) -> None:
         signal.signal(signal.SIGTERM, self._terminated)
         forks.reset_after_fork(lambda: signal.signal(signal.SIGTERM, signal.SIG_DFL))  # `multiprocessing` relies on that
+        if signal.getsignal(signal.SIGHUP) is signal.SIG_DFL:  # a service manager may signal all processes, and the worker continues
+            signal.signal(signal.SIGHUP, lambda *_: None)
+            forks.reset_after_fork(lambda: signal.signal(signal.SIGHUP, signal.SIG_DFL))
         forks.own_thread("coterie/worker", self._read).start()
         self._channel.send(messages.Ready(memory()))
         while not self._last and (current := self._calls.get()) is not None:

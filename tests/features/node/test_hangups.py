@@ -82,7 +82,7 @@ def after_its_terminal_has_closed(tmp_path, arguments, is_ready=lambda: True):
     master, terminal = os.openpty()
     launcher = f"import signal; signal.signal(signal.SIGHUP, signal.SIG_DFL); {ON_TERMINAL}"
     command = [sys.executable, "-c", launcher, str(terminal), "-m", "coterie", *arguments]
-    with subprocess.Popen(command, cwd=tmp_path, pass_fds=[terminal]) as process:
+    with subprocess.Popen(command, cwd=tmp_path, pass_fds=[terminal], env=os.environ | {"PYTHONUNBUFFERED": ""}) as process:
         try:
             os.close(terminal)
             with os.fdopen(master, "rb") as screen:

@@ -4,6 +4,7 @@ import contextlib
 import os
 import signal
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import httpx
 
@@ -35,7 +36,12 @@ async def lifespan(app):
     async with cluster:
         await cluster.register(Patient, name="patient", each="key", grace="1h")
         with blocking:
+            app.state.background = asyncio.create_task(drain(cluster.map("settings").watch()))
             yield
+
+async def drain(stream):
+    async for _ in stream:
+        pass
 
 app = FastAPI(lifespan=lifespan)
 
@@ -61,6 +67,14 @@ def in_thread():
         except Unreachable as error:
             yield f"{error}\\n"
     return StreamingResponse(lines())
+
+@app.get("/plain")
+async def outlasting_the_grace():
+    print("plain has begun", flush=True)
+    with contextlib.suppress(Unreachable):
+        await drain(cluster.map("flags").watch())
+    await cluster.map("flags").put("written", 1)
+    return {"background has ended": app.state.background.done()}
 
 @app.get("/patient")
 async def within_its_grace():
@@ -109,6 +123,25 @@ def test_each_kind_of_stream_ends_with_an_error_after_its_grace(tmp_path):
         web.wait_line("Application shutdown complete", TIMEOUT)
         web.process.wait(TIMEOUT)
         assert "Traceback" not in web.text
+    finally:
+        web.kill()
+        if node := node_of(tmp_path / "data"):
+            os.kill(node, signal.SIGKILL)
+
+
+def test_a_plain_request_leaves_the_streams_of_the_lifespan_alone(tmp_path):
+    (tmp_path / "app.py").write_text(APP)
+    port = free_port()
+    variables = f"COTERIE_HOSTS={free_entry()}", f"COTERIE_DATA={tmp_path / 'data'}"
+    web = Program("env", *variables, sys.executable, "-m", "uvicorn", "app:app", "--port", str(port), cwd=tmp_path)
+    try:
+        web.wait_line("Uvicorn running on", TIMEOUT)
+        with ThreadPoolExecutor() as pool:
+            answer = pool.submit(httpx.get, f"http://127.0.0.1:{port}/plain", trust_env=False, timeout=TIMEOUT)
+            web.wait_line("plain has begun", TIMEOUT)
+            web.process.terminate()
+            assert answer.result().json() == {"background has ended": False}
+        web.process.wait(TIMEOUT)
     finally:
         web.kill()
         if node := node_of(tmp_path / "data"):

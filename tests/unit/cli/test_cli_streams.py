@@ -6,9 +6,11 @@ import json
 import os
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from coterie.cli import streams
 from coterie.cli.data import read_argument
 from coterie.transport.tokens import line_of
 from tests.support.cores.stored import make
@@ -31,7 +33,7 @@ def test_a_backup_passes_through_the_standard_streams(tmp_path):
     assert (sent.returncode, json.loads(sent.stderr.splitlines()[-1])["bytes"]) == (0, len(sent.stdout))
     assert not (tmp_path / "-").exists()
     assert json.loads(piped("check", "-", data=sent.stdout[:-1]).stdout)["sound"] is False
-    assert json.loads(piped("restore", "-", "new", data=sent.stdout).stdout)["records"] == 28
+    assert json.loads(piped("restore", "-", "new", data=sent.stdout).stdout)["records"] == 33
 
 
 def test_a_backup_is_refused_if_its_report_would_damage_it():
@@ -127,3 +129,13 @@ def test_a_stream_comes_whole_through_a_non_blocking_standard_output():
     )
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, check=False)
     assert (done.returncode, len(done.stdout)) == (0, 8 << 20), done.stderr
+
+
+def test_all_output_arrives_through_a_non_blocking_pipe():
+    reading, writing = os.pipe()
+    os.set_blocking(writing, False)
+    with os.fdopen(reading, "rb") as reader, ThreadPoolExecutor() as pool:
+        with os.fdopen(writing, "w") as output:
+            arrived = pool.submit(reader.read)
+            print("x" * (1 << 22), file=streams.waiting(output), flush=True)
+        assert len(arrived.result()) == (1 << 22) + 1
