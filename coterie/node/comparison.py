@@ -128,7 +128,8 @@ class Comparison:
                 raise InvalidRequest(f"{self._node} knows of no replica that differs from it, or it is in the majority; see coterie status")
             if self._node not in _voters(topology) or self._is_leaving or not self._is_ready():
                 raise InvalidRequest(
-                    f"{self._node} is no voter, is damaged, or is catching up, so it can't supply the data; see coterie status"
+                    f"{self._node} is no voter, is damaged, or is catching up, so it can't supply the data; see coterie status. "
+                    "An odd replica that the leader's log has left behind never catches up; only `coterie recover` keeps its state"
                 )
             reports = self._collect(topology, {})
             if silent := sorted(_voters(topology) - reports.keys() - {self._node}):

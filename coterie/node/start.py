@@ -44,7 +44,7 @@ from coterie.actors.membership.messages import GetMembership, LeaveGossip, Membe
 from coterie.actors.messages import ArchiveStatus, Condition, Here, Read, Status, Subscribe, TransferLeadership
 from coterie.actors.quorum.identities import QuorumFile
 from coterie.actors.quorum.manager import report_founding
-from coterie.actors.quorum.topology import SOME_CLUSTER, members_by_host, own_meta
+from coterie.actors.quorum.topology import META_UNFIT, SOME_CLUSTER, members_by_host, own_meta
 from coterie.actors.raft.actor import RaftActor
 from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.actors.raft.log import MemoryLog, RaftLog
@@ -62,7 +62,7 @@ from coterie.mesh.cache.actor import AwaitHandover, CacheActor, CacheMessage, Of
 from coterie.mesh.cache.mirror import LONGEST_LEASE
 from coterie.mesh.streams import Mesh
 from coterie.node.comparison import Comparison
-from coterie.node.fitness import Fitness
+from coterie.node.fitness import Cause, Fitness
 from coterie.node.interop import Interop
 from coterie.node.maintenance.findings import Finding
 from coterie.node.maintenance.live_check import check_running
@@ -530,6 +530,8 @@ class Components:
     def _membership_changed(self, view: MembershipView, event: MembershipEvent | None) -> None:
         self._stream_limits.members = members_by_host(view)
         self._elsewhere = any(m.id != self.config.node_id and m.state != "left" and not is_loopback(host_of(m.addr)) for m in view.members)
+        if self.archiver is not None:
+            self.archiver.odd = frozenset(member.id for member in view.members if member.meta.get(META_UNFIT) == Cause.ODD.value)
         self._supervisor.send(MembershipChanged(view, event))
 
     def _open_publishing(self) -> None:

@@ -56,7 +56,9 @@ LONGEST_BASE_PAUSE: Final = 300.0
 FRESH: Final = 5.0  # An empty archive allows a founding for this long.
 EARLY: Final = 8192  # So many waiting entries are uploaded before the interval ends, since the log may drop them.
 
-_JOBS: Final = ("upload", "audit", "base")
+PRUNE_PAUSE: Final = 900.0  # Pruning reads a whole base first, so it waits this long after a failure.
+
+_JOBS: Final = ("upload", "audit", "base", "prune")
 _EXPECTED: Final = (CoterieError, WireError, OSError, pykka.Timeout, pykka.ActorDeadError)
 
 
@@ -81,6 +83,7 @@ class Archiver:
         self._topology, self._cluster = topology, cluster
         self._notes = Log(f"coterie.{config.node_id}.archive", config.node_id, "archive")
         self.terms = Terms(Path(config.data_dir) / TERMS_FILE)
+        self.odd: frozenset[str] = frozenset()  # The replicas whose state differs from the others'. Any thread may replace it.
         self._closed = threading.Event()
         self._finishes = False  # Whether to upload the last entries at the stop.
         self._threads = [
@@ -297,16 +300,23 @@ class Archiver:
     def _tend(self, writer: Writer) -> None:
         """Look after a lineage for as long as this writer has it."""
         keep = self._config.archive_keep
-        audit_at = whole_at = base_at = 0.0
+        audit_at = whole_at = base_at = prune_at = 0.0
+        odd: frozenset[str] = frozenset()
         audit_pause, base_pause = FIRST_AUDIT, BASE_PAUSE
         while writer is self._writer and writer is not self._forked:
             now = time.monotonic()
+            if self.odd - odd:  # The latest base may have come from such a replica.
+                writer.distrusts_base = True
+            odd = self.odd
             if now >= audit_at:
                 whole = now >= whole_at
                 passed = self._attempt("audit", partial(self._audit, writer, whole))
                 audit_at = time.monotonic() + (audit_pause if passed else RETRY)
                 if passed and whole:
                     whole_at = now + writer.listed / NAMES_PER_SECOND
+                may_prune = passed and now >= prune_at and writer is not self._forked
+                if may_prune and not self._attempt("prune", partial(self._prune, writer)):
+                    prune_at = now + min(PRUNE_PAUSE, keep / 7)
                 audit_pause = min(2 * audit_pause, LONGEST_AUDIT_PAUSE, max(FIRST_AUDIT, keep / 7))
             elif not writer.needs_base(keep):
                 base_pause, self._errors["base"] = BASE_PAUSE, ""
@@ -322,9 +332,12 @@ class Archiver:
         self._others = tuple(lineages(writer.lineage.store))
         try:
             writer.audit(whole)
-            writer.prune(self._config.archive_keep)
         except Forked:
             self._forked = writer
+
+    def _prune(self, writer: Writer) -> None:
+        try:
+            writer.prune(self._config.archive_keep)
         except Unreadable as error:
             self._announce("damage", warning_kinds.ARCHIVE_GAP(f"the archive keeps older objects for now, because {error}"))
 

@@ -100,7 +100,11 @@ def take_over(leader: Leader, store: Store, key: str, origin: str, stored: int) 
         lineage = Lineage(store, name, key)
         names, bases = lineage.last_segments(), lineage.bases()
         try:
-            heads = [_segment_head(lineage, names)] if names else []
+            # A base may have replaced a damaged segment.
+            is_needed = bool(names) and (not bases or max(each.last for each in names) > bases[-1].last)
+            heads = []
+            with contextlib.suppress(*(() if is_needed else (Unreadable,))):
+                heads = [_segment_head(lineage, names)] if names else []
             manifests = [lineage.manifest(base) for base in bases[-1:]]
         except CannotOpen:
             raise
@@ -141,6 +145,7 @@ class Writer:
         base: The latest base, once `audit` has found it.
         lacks: Why the latest state can't be restored, or "".
         gap: The entries that were last skipped, as (first, last).
+        distrusts_base: Set it to get a new base, although the latest one is whole.
         listed: How many names the last whole audit has listed.
         left: The lineage of this cluster that the writer could not continue, or "".
     """
@@ -152,6 +157,7 @@ class Writer:
         self.lacks = "the leader has not looked at the objects yet"
         self.gap = (0, 0)
         self.listed = 0
+        self.distrusts_base = False
         self.left = ""
         self._damaged: tuple[BaseName | None, str] = (None, "")  # A base that we have read again, and its damage.
         self._audited = (0, 0)  # The last audit has found all entries up to this one, in the segments before this number.
@@ -196,7 +202,7 @@ class Writer:
     def needs_base(self, keep: float) -> bool:
         """Return whether a base is due. An idle cluster needs none."""
         base = self.base
-        if base is None or self.why_not_whole:
+        if base is None or self.why_not_whole or self.distrusts_base:
             return True
         # Without a later base, nothing would ever be old enough to delete.
         is_old = abs(now_ms() - base.time) > 1000 * min(DAY, keep / 7)
@@ -221,6 +227,7 @@ class Writer:
             while content := file.read(PART):
                 parts.append(persist(lambda: self.lineage.put_part(base, len(parts), content)))
             self.lineage.put_manifest(base, Manifest(end, began, number, file.tell(), parts))
+        self.distrusts_base = False
 
     # -- looking after the objects --------------------------------------------------------------------------------------------
 

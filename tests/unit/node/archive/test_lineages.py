@@ -324,6 +324,25 @@ def test_nothing_is_pruned_while_the_latest_state_is_missing(world):
     assert len(world.objects("bases/*")) == 2
 
 
+def test_a_successor_continues_after_a_base_has_replaced_a_damaged_segment(world):
+    node = founded(world)
+    name = node.writer.lineage.name
+    node.upload()
+    flip(world.objects("log/*/*")[-1])
+    node.base()
+    assert node.lead() == name
+    node.upload()
+    assert world.restore() == (4, node.history[3:])
+
+
+def test_a_distrusted_base_is_replaced_once(world):
+    node = founded(world)
+    node.writer.distrusts_base = True
+    assert node.writer.needs_base(WEEK)
+    node.base()
+    assert not node.writer.needs_base(WEEK) and len(world.objects("bases/*")) == 2
+
+
 def test_many_entries_need_a_base(world, monkeypatch):
     monkeypatch.setattr(writer, "REPLAY_BYTES", 5000)
     node = founded(world)
