@@ -15,9 +15,9 @@ class Cart(ClusterActor[int]):
 
 @pytest.mark.parametrize("address", [ActorAddress, AsyncActorAddress])
 def test_an_annotation_takes_a_class_or_the_types(address):
-    assert get_args(address[Cart]) == (Cart, Any, Any)
-    assert get_args(address[int, str]) == (int, str, Any)
-    assert get_args(address[int, str, bytes]) == (int, str, bytes)
+    assert get_args(address[Cart]) == (Cart, Any, Any, Any)
+    assert get_args(address[int, str]) == (int, str, Any, Any)
+    assert get_args(address[int, str, bytes]) == (int, str, bytes, Any)
 
 
 def test_a_method_on_an_address_shows_the_right_call():
