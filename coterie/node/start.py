@@ -465,8 +465,7 @@ class Components:
         )
         # In the other cases, `QuorumManager` decides.
         bootstraps = config.bootstrap and not (self.quorum_file.now.cluster or has_seeds(config) or config.archive)
-        if bootstraps and not log.last_index and not log.hard_state().term:
-            report_founding(config, self._log)
+        founds = bootstraps and not log.last_index and not log.hard_state().term
         self.raft = self._start(
             RaftActor,
             config.node_id,
@@ -490,6 +489,8 @@ class Components:
         )
         actor: Any = self.raft.actor
         self.addresses["raft"] = actor.started.get()
+        if founds:
+            report_founding(config, self._log)
 
     def _open_security(self) -> None:
         config = self.config

@@ -88,7 +88,8 @@ def register(node, each="key", cls=Order, **options):
 
 
 def status_of(node, name):
-    return next(each for each in node.status().actors if each.name == name)
+    actors = eventually(lambda: node.status().actors)  # A busy node's status leaves out what takes over a second.
+    return next(each for each in actors if each.name == name)
 
 
 def read(node, route, actor, **query):

@@ -199,7 +199,8 @@ def test_a_script_stops_its_node_after_all_exit_handlers(tmp_path):
     with running(tmp_path, sys.executable, "-c", SCRIPT, **one_host()) as process:
         assert process.wait(PATIENCE) == 3
         assert has_stopped_properly(tmp_path)
-    assert printed_in(tmp_path) == "published 2\n"
+    founding, *others = printed_in(tmp_path).splitlines()
+    assert (founding.partition(" in ")[0], others) == ("this node founds a new, empty cluster", ["published 2"])
 
 
 RESTARTING = """
