@@ -7,8 +7,6 @@ A service can add the commands to its own command line: `commands` is a click gr
 
 from __future__ import annotations
 
-import contextlib
-import errno
 import os
 import sys
 from collections.abc import Callable, Sequence
@@ -250,13 +248,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         hide_secret()
         sys.stdout = streams.waiting(sys.stdout)
     code = _run(commands, list(sys.argv[1:] if arguments is None else arguments), program())
-    with contextlib.suppress(ValueError):  # the stream is closed
-        for stream in (sys.stdout, sys.stderr):
-            try:
-                stream.flush()
-            except OSError as error:
-                if error.errno == errno.EIO:  # its terminal is gone, and Python's own flush would change the exit code to 120
-                    os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
+    streams.leave_closed_terminal()
     sys.exit(code)
 
 

@@ -6,6 +6,7 @@ Names stay strings here, because pathlib would turn the file `./-` into `-`.
 from __future__ import annotations
 
 import contextlib
+import errno
 import io
 import os
 import select
@@ -84,6 +85,20 @@ class _Blocking(io.RawIOBase):
         while (count := self._stream.write(data)) is None:
             select.select([], [self], [])
         return int(count)
+
+
+def leave_closed_terminal() -> None:
+    """Send the last output to /dev/null if the terminal has closed.
+
+    Other threads may still log, and Python's last flush would then fail and change the exit code to 120.
+    """
+    for descriptor in (1, 2):
+        try:
+            if stat.S_ISCHR(os.fstat(descriptor).st_mode):
+                os.write(descriptor, b"")
+        except OSError as error:
+            if error.errno == errno.EIO:
+                os.dup2(os.open(os.devnull, os.O_WRONLY), descriptor)
 
 
 def waiting(output: TextIO) -> TextIO:
