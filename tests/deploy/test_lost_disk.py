@@ -53,7 +53,7 @@ class Host:
         variables = re.findall(r"^Environment=(.*)$", unit, re.M)
         program = self.units[name] = Program("env", *variables, *shlex.split(command), cwd=app_of_image(self.root))
         self.stack.callback(program.stop, deadline=WAIT)
-        program.wait_line("is running" if name == "shop-node" else "Application startup complete", WAIT)
+        program.wait_line("is running" if name == "shop-node" else "Uvicorn running on", WAIT)
         return program
 
     def run(self, command: str) -> str:

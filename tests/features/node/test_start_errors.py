@@ -79,7 +79,8 @@ def nothing_left() -> Iterator[None]:
 
     def clean() -> bool:
         gc.collect()
-        return set(threading.enumerate()) <= threads and open_descriptors() <= descriptors
+        # The process's first log record starts one thread for all of its nodes.
+        return {each for each in threading.enumerate() if each.name != "coterie/log"} <= threads and open_descriptors() <= descriptors
 
     try:
         eventually(clean, "threads and descriptors are gone", within=5)
