@@ -7,12 +7,11 @@ import itertools
 import math
 import os
 import socket
-import threading
 import weakref
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 import pykka
 
@@ -61,7 +60,8 @@ class Calls(Actor[Call | Callable[[], object]]):
         inner = innermost(link)
         self._shared = inner if isinstance(inner, SharedRef) else None
         self._arriving: set[Call] = set()  # These calls are in the inbox, so the mailer doesn't know them yet.
-        self._alone = threading.Lock()  # Only its holder sends from its own thread, so that concurrent callers still share commands.
+        # While one caller sends from its own thread, the others share commands. A lock could stay held after a KeyboardInterrupt.
+        self._has_lone_caller = False
 
     def _actor_registry_entry(self) -> None:
         """Stay out of `stop_all`, since other actors send until the link ends."""
@@ -85,14 +85,24 @@ class Calls(Actor[Call | Callable[[], object]]):
         """Begin a call in the caller's thread. See `submit`."""
         # A call leaves `_arriving` only after the mailer has it. So with checks in this order, no message overtakes an earlier one.
         is_idle = blocks and not self._arriving and self._mailer.is_idle_for(call.actor)
-        if is_idle and self._shared is not None and lone.may_go_alone(call, now := clock.now()) and self._alone.acquire(blocking=False):
+        if is_idle and self._shared is not None and lone.may_go_alone(call, now := clock.now()) and not self._has_lone_caller:
             try:
+                self._has_lone_caller = True
                 self._send_alone(self._shared, call, now)
             finally:
-                self._alone.release()
+                self._has_lone_caller = False
         else:
+            self._hand_in(call, call, call.reply)
+
+    def _hand_in(self, call: Call, message: Call | Callable[[], object], reply: LightFuture[Any]) -> None:
+        """Send this actor the message that gives `call` to the mailer."""
+        try:
             self._arriving.add(call)
-            self.ref.ask_for(call, call.reply)
+            self.ref.ask_for(message, reply)
+        except BaseException:
+            # An interruption may have come before the message reached the inbox, or after.
+            self.ref.send(partial(self._arriving.discard, call))
+            raise
 
     def _send_alone(self, link: SharedRef, call: Call, now: float) -> None:
         self._give_ticket(call)
@@ -116,8 +126,7 @@ class Calls(Actor[Call | Callable[[], object]]):
         """Give the mailer a call whose first attempt has ended with `answer`."""
         adopted: LightFuture[None] = LightFuture()
         adopted.on_done(partial(_fail_unless_adopted, call, answer, adopted))
-        self._arriving.add(call)
-        self.ref.ask_for(partial(self._adopt, call, answer), adopted)
+        self._hand_in(call, partial(self._adopt, call, answer), adopted)
 
     def _adopt(self, call: Call, answer: LightFuture) -> None:
         self._mailer.adopt(call, answer)

@@ -184,6 +184,39 @@ def test_a_signal_handler_gets_a_reply_wherever_it_interrupts_an_ask(tmp_path: P
     assert lines_of(tmp_path, HANDLER.replace("CALLER", caller)) == ["1 1"]
 
 
+CTRL_C = """
+def interrupt(frame, event, _):
+    global passed
+    if event in ("call", "c_return") and (passed := passed + 1) == place:
+        print(place, frame.f_code.co_qualname, frame.f_lineno, file=sys.stderr, flush=True)
+        raise KeyboardInterrupt
+
+def goes_alone():
+    called = set()
+    sys.setprofile(lambda frame, *_: called.add(frame.f_code))
+    ada.ask(Notes.add, "next")
+    sys.setprofile(None)
+    return lone.attempt.__code__ in called
+
+place = passed = 0
+while passed >= place:
+    place, passed = place + 1, 0
+    with contextlib.suppress(KeyboardInterrupt):
+        sys.setprofile(interrupt)
+        bob.ask(Notes.add, str(place))
+        sys.setprofile(None)
+    eventually(goes_alone)
+numbers = [int(word) for word in bob.state()[1:]]
+print(numbers == sorted(set(numbers)), numbers[-1] == place)
+"""
+
+
+@pytest.mark.long
+def test_asks_go_alone_again_wherever_ctrl_c_has_interrupted_one(tmp_path: Path) -> None:
+    imports = "import contextlib\nfrom coterie.durable.caller import lone\nfrom tests.support.waiting import eventually\n"
+    assert lines_of(tmp_path, imports + CTRL_C) == ["True True"]
+
+
 SIGNALS = """
 pause_process(node)
 signal.signal(signal.SIGALRM, lambda *_: None)
