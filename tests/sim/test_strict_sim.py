@@ -28,6 +28,12 @@ def test_each_order_is_paid_and_shipped_or_neither():
 
 
 @pytest.mark.ci
+@pytest.mark.parametrize("seed", [429, 1196], ids=["a crash takes a result before a cancel", "a timer expires in code without the patch"])
+def test_an_attempt_may_see_what_no_work_follows(seed):
+    run(seed, 1)
+
+
+@pytest.mark.ci
 @pytest.mark.parametrize("bug", BROKEN, ids=lambda bug: bug.__name__)
 def test_the_simulator_finds_each_planted_bug(bug):
     seed = find(bug.__name__, BROKEN[bug], run_with_all_versions, (LIKELY_SEEDS.get(bug.__name__, 1), *SEEDS_FOR_A_BUG))

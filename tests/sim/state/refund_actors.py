@@ -27,7 +27,6 @@ class Seller(Trader):
         point = "charge"
         try:
             await self._use(order, "charge")
-            order.has_receipt = True
             await self._perhaps_fail(order, "charged")
             if order.has_guard:
                 point = "guard"
@@ -38,11 +37,14 @@ class Seller(Trader):
             await self._ship(order)
         except (*FINAL, Refused, DeadlineExceeded, TimeoutError) as error:
             branch = Branch(point, type(error))
-            self._truth.took(order, attempt, branch, str(error))
+            self._took_failure(order, attempt, branch, str(error))
             await self._perhaps_pass_on(order, error)
             return await self._undo(order, partial(self._truth.bind, order, attempt, branch))
         self._truth.took(order, attempt, Branch(point, None))
         return SHIPPED
+
+    def _took_failure(self, order: Order, attempt: Attempt, branch: Branch, text: str) -> None:
+        self._truth.took(order, attempt, branch, text)
 
     async def _ship(self, order: Order) -> None:
         order.ships_since = min(order.ships_since, self._kernel.now)

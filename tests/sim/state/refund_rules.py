@@ -140,6 +140,10 @@ class RefundTruth(FinishTruth):
         for order in self._orders_at(place):
             order.has_stored_outage |= f"{OUTAGE} for {order.value}." in commit.error
         super()._stored(place, commit)
+        # A strict method gets the result before that is stored, so only the log can tell.
+        if commit.notes and any(step.name == "charge" for step, _ in commit.notes.results):
+            for order in self._orders_at(place):
+                order.has_receipt |= order.has_begun and not order.has_ended
 
     def _check_report(self, place: Place, report: str, errors: list[str]) -> None:
         orders = [order for order in self._orders_at(place) if order.has_begun]
@@ -169,8 +173,7 @@ class RefundTruth(FinishTruth):
         self._kernel.note("app", "branch", (order, attempt, branch, text))
         if order.branch is not None and attempt > order.branch[0]:
             self._kernel.seen[f"replays of {order.branch[1].error.__name__}"] += 1
-            if branch != order.branch[1]:
-                self.report(f"branch: {order} takes {branch} after {order.branch[1]}")
+        self._check_branch(order, attempt, branch)
         if branch.error is CallCancelled:
             self._kernel.seen[f"cancels at {branch.point}"] += 1
             if not order.is_requested or order.has_passed_guard:
@@ -186,7 +189,12 @@ class RefundTruth(FinishTruth):
 
     def bind(self, order: Order, attempt: Attempt, branch: Branch) -> None:
         """Note that a failure is final, or that work has followed it."""
+        self._check_branch(order, attempt, branch)
         order.branch = order.branch or (attempt, branch)
+
+    def _check_branch(self, order: Order, attempt: Attempt, branch: Branch) -> None:
+        if order.branch is not None and attempt > order.branch[0] and branch != order.branch[1]:
+            self.report(f"branch: {order} takes {branch} after {order.branch[1]}")
 
     def run_step(self, job: Job, name: str, attempt: int) -> None:
         super().run_step(job, name, attempt)
@@ -230,7 +238,8 @@ class RefundTruth(FinishTruth):
         kernel.require(not (order.is_removed and order.booked), f"removed: {order} is booked")
         kernel.require(not (order.must_be_cancelled and order.parcels), f"cancel: {order} has passed its guard after a cancel")
         if order.reaction is Reaction.NONE and order.branch is not None:  # nothing undoes its work, so an operator must
-            kernel.require(order.is_reported or not order.has_receipt, f"report: a cancel ends {order} half done, in silence")
+            is_half_done = order.has_receipt or order.branch[1].point != "charge"
+            kernel.require(order.is_reported or not is_half_done, f"report: a cancel ends {order} half done, in silence")
             return
         is_accepted = (order.has_begun or order.is_confirmed) and not order.is_removed
         kernel.require(bool(order.booked) or not is_accepted, f"place: {order} is gone, with {order.error!r}")

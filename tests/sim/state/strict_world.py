@@ -33,7 +33,7 @@ from tests.sim.state.key_rules import Place
 from tests.sim.state.key_world import size_of
 from tests.sim.state.node import StateNode
 from tests.sim.state.refund_actors import FINAL, AsyncSeller, Seller
-from tests.sim.state.refund_rules import REFUNDED, Limit, Order, RefundTruth
+from tests.sim.state.refund_rules import REFUNDED, Attempt, Branch, Limit, Order, RefundTruth
 from tests.sim.state.refund_world import AFTER_THE_END, OF_ORDERS, RefundWorld
 
 SHORT_STAY = 0.5  # A coroutine leaves after so many seconds of pauses. That exceeds each `asyncio.timeout`, which would begin again.
@@ -54,6 +54,7 @@ class StrictTruth(RefundTruth):
     def __init__(self, world: Any) -> None:
         super().__init__(world)
         self._sides: dict[Order, bool] = {}  # The answer of `patched` that work has followed.
+        self.patched: set[Order] = set()  # An attempt of these has got True from `patched`.
 
     def _stored(self, place: Place, commit: Checkpoint | KeyCommit) -> None:
         self._kernel.seen["changed paths"] += commit.error.startswith("PathChanged")
@@ -79,11 +80,18 @@ class _StrictSeller(Seller):
                 raise Refused("the bad version has ended the order")
         return REFUNDED
 
+    def _took_failure(self, order: Order, attempt: Attempt, branch: Branch, text: str) -> None:
+        # Code without the patch can't follow the path of a patched order, and its own timer may expire before it gets `PathChanged`.
+        # `bind` checks that no work follows.
+        if not (branch.error is TimeoutError and self._process.version is not Version.PATCHED and order in self._truth.patched):
+            super()._took_failure(order, attempt, branch, text)
+
     async def _ship(self, order: Order) -> None:
         is_new = self._process.version is Version.PATCHED and self.node.patched("screening")
         if self._process.version is Version.PATCHED:
             self._kernel.seen["new sides of the patch" if is_new else "old sides of the patch"] += 1
         if is_new:
+            self._truth.patched.add(order)
             await self._use(order, "screen", partial(self._truth.took_side, order, True))
         await super()._ship(order)
         self._truth.took_side(order, is_new)
