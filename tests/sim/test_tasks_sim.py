@@ -37,6 +37,11 @@ def test_tasks_keep_their_promises_whatever_their_functions_do():
         run(seed)
 
 
+@pytest.mark.ci
+def test_a_thawed_process_lends_the_slot_of_an_abandoned_waiter_once():
+    run(420)
+
+
 @pytest.mark.parametrize("bug", BROKEN, ids=lambda bug: bug.__name__)
 @pytest.mark.ci
 def test_the_simulator_finds_each_planted_bug(bug):

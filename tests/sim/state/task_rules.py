@@ -199,8 +199,12 @@ class FiveRules:
         working = [each.execution.options for each in tasks if not each.waits]
         free = {"task concurrency": options.concurrency - sum(each.name == options.name for each in working)}
         is_awaited = any(each.child == function.task.id for each in worker.history)
-        if not worker.is_recursive(options.name) or (function.strict and not is_awaited):  # only its own children get a waiter's slot
+        if not worker.is_recursive(options.name):
             free["waiting"] = options.concurrency - sum(each.task.name == options.name for each in tasks)
+        elif function.strict and not is_awaited:  # only its own children get a waiter's slot
+            # The cluster takes the slot of an abandoned attempt for free, until the process says otherwise. A waiter then lends it once.
+            known = [each for each in tasks if not (each.waits and each.released and each.withheld_from > function.execution.token)]
+            free["waiting"] = options.concurrency - sum(each.task.name == options.name for each in known)
         if options.process:
             free["shared limit"] = worker.pools[CHILDREN] - sum(each.process for each in working)
         elif options.shared and function.task.run.pool:

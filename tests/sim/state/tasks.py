@@ -22,7 +22,7 @@ from coterie.state import formats as task_format
 from coterie.state.commands import NOTHING, STOPPED, SUCCEEDED, Counted, Finish
 from coterie.state.state import SharedState
 from coterie.state.tasks.base import TaskEnded
-from coterie.state.tasks.commands import ENDED, AdvanceTasks, ChangeTasks, EndAttempt, Enqueue, TaskRecord
+from coterie.state.tasks.commands import ENDED, AdvanceTasks, ChangeTasks, EndAttempt, Enqueue, TaskRecord, Work
 from coterie.state.tasks.records import TASKS
 from tests.sim.state.task_order import TaskOrder
 from tests.sim.state.task_rules import DRIFT, Ended, FiveRules, hands_over
@@ -85,15 +85,7 @@ class TaskChecks:
         """Check the effects of one command. Returns the tasks that it has started."""
         if state.format >= 7 and not self._rules_from:
             self._rules_from = state.revision + 1
-        if isinstance(command, Enqueue) and result != NOTHING:
-            self._order.enqueued(command)
-        elif isinstance(command, AdvanceTasks):
-            self._order.advanced(command.time)
-        elif isinstance(command, Finish) and result != NOTHING:
-            self._run_finished(command)
-        elif isinstance(command, ChangeTasks) and result == Counted(1) and not self._epoch:
-            self._never_called.add(command.task_id)
-            self._kernel.require(not self.calls(command.task_id), f"answer: cancel() returns True for {command.task_id}, which was called")
+        self._note_command(state, command, result)
         if not state.tasks.used:
             return []
         last_records = [change.task for change in state.changes if isinstance(change, TaskEnded)]
@@ -120,6 +112,25 @@ class TaskChecks:
         self._keeps = {name: queue.keep for name, queue in state.tasks.queues.items()}
         self._order.check(state, self._records, started)
         return started
+
+    def _note_command(self, state: SharedState, command: Any, result: object) -> None:
+        if isinstance(command, Enqueue) and result != NOTHING:
+            self._order.enqueued(command)
+        elif isinstance(command, AdvanceTasks):
+            self._order.advanced(command.time)
+        elif isinstance(command, Work):
+            self._note_overdue(command, state.revision)
+        elif isinstance(command, Finish) and result != NOTHING:
+            self._run_finished(command)
+        elif isinstance(command, ChangeTasks) and result == Counted(1) and not self._epoch:
+            self._never_called.add(command.task_id)
+            self._kernel.require(not self.calls(command.task_id), f"answer: cancel() returns True for {command.task_id}, which was called")
+
+    def _note_overdue(self, command: Work, revision: int) -> None:
+        for task_id, _ in command.overdue:
+            for function in self._calls[task_id]:
+                if function.process.id == command.process:
+                    function.withheld_from = min(function.withheld_from, revision)
 
     def _run_finished(self, command: Finish) -> None:
         function = self._functions.get((command.job, command.token))

@@ -39,6 +39,7 @@ class Function:
         told_last_timeout: The runner has announced that a timeout fails its task for good.
         strict: The five rules apply to it.
         released: The command with which the cluster has ended the attempt or the run, and when.
+        withheld_from: The revision at which its process has told the cluster that it outlives its attempt.
     """
 
     process: Any
@@ -55,6 +56,7 @@ class Function:
     told_last_timeout: bool = False
     strict: bool = False
     released: tuple[Any, float] | None = None
+    withheld_from: float = math.inf
 
     def held_at(self, time: float) -> bool:
         """Return whether the cluster had its attempt at that time."""
