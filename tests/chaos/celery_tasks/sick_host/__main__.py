@@ -66,6 +66,7 @@ class Round:
         self.tell = tell
         self.since = time.monotonic()
         self.violations: list[str] = []
+        self.all_notes: list[checks.Note] = []  # of all rounds, since a repeat may come late
 
     def expect(self, condition: Callable[[], object], what: str) -> None:
         try:
@@ -76,6 +77,11 @@ class Round:
     def all_serve(self, since: float) -> bool:
         now = time.monotonic()
         return max(checks.longest_gaps(self.site.notes(since), MACHINES, since, now).values()) < now - since
+
+    def all_finish(self) -> bool:
+        # A send may still be under way when the round ends. So these very notes are judged, and the next round has the later ones.
+        self.all_notes = self.site.notes()
+        return not checks.unfinished(self.all_notes, self.site.restarts)
 
     def holders(self) -> set[str]:
         return {note.machine for note in self.site.notes(self.since) if note.kind == "holding"}
@@ -138,7 +144,7 @@ class Round:
         self.expect(lambda: self.all_serve(repaired) and healthy_leader(site, repaired), "all machines serve after the fault")
         self.tell(f"  recovery: {time.monotonic() - repaired:.1f} s")
         (site.directory / ROUND).write_text("")
-        self.expect(lambda: not checks.unfinished(site.notes(self.since), site.restarts), "all workflows finish")
+        self.expect(self.all_finish, "all workflows finish")
         notes = site.notes(self.since)
         counts = Counter(note.kind for note in notes)
         self.tell(f"  {counts['accepted']} workflows accepted, {counts['step']} steps, {counts['ticket']} answers of the actor")
@@ -167,7 +173,7 @@ def run(given: argparse.Namespace, directory: Path, tell: Tell) -> Counter[str]:
             tell(f"{fault} on the {role} {sick} for {given.seconds:g} s")
             current.endure(fault, sick, given.seconds, given.restarts)
             current.recover()
-            wrong = set(checks.wrong_results(site.notes(), site.restarts))  # of all rounds, since a repeat may come late
+            wrong = set(checks.wrong_results(current.all_notes, site.restarts))
             wrong |= {f"{name} has ended with {each.returncode}" for name, each in site.processes.items() if each.poll() is not None}
             for violation in (*current.violations, *sorted(wrong - reported)):
                 tell(f"  VIOLATION: {violation}")
