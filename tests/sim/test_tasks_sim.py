@@ -38,8 +38,9 @@ def test_tasks_keep_their_promises_whatever_their_functions_do():
 
 
 @pytest.mark.ci
-def test_a_thawed_process_lends_the_slot_of_an_abandoned_waiter_once():
-    run(420)
+@pytest.mark.parametrize("seed", [420, 1245, 1545], ids=["an abandoned waiter", "a borrower begins first", "a waiter of format 5"])
+def test_a_task_begins_in_the_slot_that_was_free_when_it_was_assigned(seed):
+    run(seed)
 
 
 @pytest.mark.parametrize("bug", BROKEN, ids=lambda bug: bug.__name__)

@@ -202,8 +202,7 @@ class FiveRules:
         if not worker.is_recursive(options.name):
             free["waiting"] = options.concurrency - sum(each.task.name == options.name for each in tasks)
         elif function.strict and not is_awaited:  # only its own children get a waiter's slot
-            # The cluster takes the slot of an abandoned attempt for free, until the process says otherwise. A waiter then lends it once.
-            known = [each for each in tasks if not (each.waits and each.released and each.withheld_from > function.execution.token)]
+            known = [each for each in tasks if _had_a_slot(each, function.execution.token)]
             free["waiting"] = options.concurrency - sum(each.task.name == options.name for each in known)
         if options.process:
             free["shared limit"] = worker.pools[CHILDREN] - sum(each.process for each in working)
@@ -260,6 +259,15 @@ class FiveRules:
 
 def _excludes(one: TaskRecord, other: TaskRecord) -> bool:
     return one.id == other.id or (bool(one.key) and one.key == other.key)
+
+
+def _had_a_slot(function: Function, revision: int) -> bool:
+    """Return whether the cluster had to count a function's slot as taken, when it assigned a task at this revision.
+
+    Earlier formats give a waiter's slot to any task. The slot of an abandoned attempt seems free until its process says otherwise.
+    """
+    seemed_free = not function.strict or (function.released is not None and function.withheld_from > revision)
+    return function.execution.token <= revision and not (function.waits and seemed_free)
 
 
 def _freezes_at_limit(function: Function, longer: float) -> list[float]:
