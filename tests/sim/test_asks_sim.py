@@ -26,6 +26,11 @@ def test_asks_keep_their_rules_under_faults():
         run_once(seed)
 
 
+@pytest.mark.ci
+def test_a_changed_ask_is_refused_before_a_stored_one_although_it_was_never_stored():
+    run(1888)
+
+
 @pytest.mark.parametrize("bug", BROKEN, ids=lambda bug: bug.__name__)
 @pytest.mark.ci
 def test_the_simulator_finds_each_planted_bug(bug):

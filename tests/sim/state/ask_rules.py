@@ -303,7 +303,9 @@ class AskTruth(Truth):
         A turn can't know which new ask stands for that one, so it sends none.
         """
         others = (each for each in self.questions.values() if (each.asker, each.callee) == (question.asker, question.callee))
-        return not question.has_id and any(each.changes and each.value in self._asked for each in others)
+        # A later ask is unused too, if this one has timed out before it was stored, and now has other arguments.
+        unused = (each for each in others if each.changes or (question.changes and question.value in each.follows))
+        return not question.has_id and any(each.value in self._asked for each in unused)
 
     def _check_reply(self, value: int, outcome: object) -> None:
         kernel = self._kernel
