@@ -319,7 +319,9 @@ class ActorCall:
         # No ask or step may begin once the class's timeout has expired, since the message will be retried. A step in a `finally` block, for
         # example, could undo work that the retry then continues.
         if self.task is not None and self.is_overtime:
-            raise asyncio.CancelledError
+            # The cause shows which wait the timeout has cancelled. See `StoredFailures.forget`.
+            handled = sys.exception()
+            raise asyncio.CancelledError from (handled if isinstance(handled, asyncio.CancelledError) else None)
 
     @property
     def is_overtime(self) -> bool:

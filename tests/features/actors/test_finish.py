@@ -198,6 +198,25 @@ def test_a_step_in_finally_does_not_follow_the_timeout_of_the_class(scene):
     assert (1 in logs, scene.books("a")) == (False, [5])
 
 
+@pytest.mark.ci
+def test_a_step_in_finally_does_not_hold_back_an_answer_that_took_longer_than_the_timeout_of_the_class(scene):
+    async def script(actor):
+        try:
+            if actor.record.attempt == 1:
+                raise ConnectionError  # So the journal has the step before the ask.
+            if actor.record.attempt == 4:
+                timed_out_twice.set()
+            return await scene.account(actor, "a").ask(Account.add, 5)
+        finally:
+            await actor.node.step("log", logs.append, actor.record.attempt)
+
+    logs, timed_out_twice = [], threading.Event()
+    scene.open_bank(lambda _: timed_out_twice.wait(TIMEOUT))
+    scene.start(script, timeout=0.5, **FINISH)
+    assert scene.address.ask(Awaiting.play) == "5"
+    assert (logs, scene.books("a")) == ([1], [5])
+
+
 @pytest.mark.parametrize("how", ["using", "timeout", "group"])
 def test_a_step_in_finally_does_not_make_the_end_of_a_wait_permanent(scene, how):
     def fail_late(account):
