@@ -143,7 +143,7 @@ class RefundTruth(FinishTruth):
         # A strict method gets the result before that is stored, so only the log can tell.
         if commit.notes and any(step.name == "charge" for step, _ in commit.notes.results):
             for order in self._orders_at(place):
-                order.has_receipt |= order.has_begun and not order.has_ended
+                order.has_receipt |= order.has_begun and not order.has_ended and order.branch is None
 
     def _check_report(self, place: Place, report: str, errors: list[str]) -> None:
         orders = [order for order in self._orders_at(place) if order.has_begun]
