@@ -44,6 +44,7 @@ class Awaiting:
         wait.handled = sys.exception()
         wait.is_unwinding = isinstance(wait.handled, asyncio.CancelledError) and task.cancelling() > 0
         wait.on_postponed = lambda seconds: self._soon(self._postpone, seconds)
+        wait.on_held_back = lambda seconds: self._soon(call.extend_timeout, self._loop.time() + seconds)
         wait.request_calm = lambda: self._soon(self._request_calm)
         call.note_wait(wait, task)
         wait.settle = lambda: self._soon(self._settle, LEAD_PASSES)
@@ -157,7 +158,7 @@ class Awaiting:
         if self._call.branches is not None:
             self._call.branches.waiting.discard(self._task)
         self._wait.settle = self._wait.abort = self._wait.report = None
-        self._wait.on_postponed = self._wait.request_calm = self._wait.handled = self.on_proceed = None
+        self._wait.on_postponed = self._wait.on_held_back = self._wait.request_calm = self._wait.handled = self.on_proceed = None
         if self._timer is not None:
             self._timer.cancel()
         if self._calming is not None and not self._loop.is_closed():

@@ -259,7 +259,7 @@ class ActorCall:
         return lead
 
     def extend_timeout(self, until: float) -> None:
-        """Keep the time of a postponed wait out of the class's timeout.
+        """Keep the time for which a replay delays a wait out of the class's timeout.
 
         Otherwise no attempt might have time for the work that follows.
         """
@@ -319,9 +319,7 @@ class ActorCall:
         # No ask or step may begin once the class's timeout has expired, since the message will be retried. A step in a `finally` block, for
         # example, could undo work that the retry then continues.
         if self.task is not None and self.is_overtime:
-            # The cause shows which wait the timeout has cancelled. See `StoredFailures.forget`.
-            handled = sys.exception()
-            raise asyncio.CancelledError from (handled if isinstance(handled, asyncio.CancelledError) else None)
+            raise asyncio.CancelledError
 
     @property
     def is_overtime(self) -> bool:

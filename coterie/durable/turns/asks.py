@@ -225,6 +225,7 @@ class _Beginning(Wait):
         handled: The error that its task was handling when it began.
         is_unwinding: Whether that is the cancellation of the task, which has yet to reach its cause.
         on_postponed: A coroutine must report `Uncancelled` after so many seconds.
+        on_held_back: The class's timeout must leave out so many seconds, for which a replay may hold its outcome back.
         request_calm: Makes a coroutine report `Calm`. None once its task has left this wait.
         reports: Whether its turn wants each `WaitEvent`.
         is_cancelled: Whether the turn has got `Cancelled`.
@@ -249,6 +250,7 @@ class _Beginning(Wait):
     handled: BaseException | None = None
     is_unwinding = False
     on_postponed: Callable[[float], object] | None = None
+    on_held_back: Callable[[float], object] | None = None
     request_calm: Callable[[], object] | None = None
     reports = False
     is_cancelled = False

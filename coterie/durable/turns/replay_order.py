@@ -150,6 +150,13 @@ class ReplayOrder:
         is_waking = self._waking is not None and not self._waking.done()
         return is_waking or (bool(self._order) and self._is_awaited(next(iter(self._order))))
 
+    @property
+    def behind_missing(self) -> Wait | None:
+        """An early wait, if the call has yet to ask for the next outcome."""
+        if not self._early or (self._order and self._is_awaited(next(iter(self._order)))):
+            return None
+        return next(iter(next(iter(self._early.values()))))
+
     def expect_skips(self) -> None:
         """Wait only briefly from now on, since the call leaves out some stored asks."""
         self._least_wait = SKIPPING_WAIT

@@ -24,6 +24,7 @@ from coterie.durable.turns.asks import (
     StepStart,
     Wait,
     WaitPhase,
+    beginning_of,
 )
 from coterie.durable.turns.commits import BATCH_BYTES, Batch
 from coterie.durable.turns.replay import Replay
@@ -448,6 +449,8 @@ class Waits:
         # The extension ends with the waits that it was for. A later wait must not inherit the extra delay, or its timeout could expire.
         if not self._extended:
             self.extended_until = -math.inf
+        if (early := self._order.behind_missing) is not None and (on_held_back := beginning_of(early).on_held_back) is not None:
+            on_held_back(min(self._order_limit() - self._now(), ORDER_WAIT))
         self._end_attempt()
 
     def _match(self, asked: Asked) -> None:

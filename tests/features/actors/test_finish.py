@@ -199,22 +199,23 @@ def test_a_step_in_finally_does_not_follow_the_timeout_of_the_class(scene):
 
 
 @pytest.mark.ci
-def test_a_step_in_finally_does_not_hold_back_an_answer_that_took_longer_than_the_timeout_of_the_class(scene):
+def test_the_timeout_of_the_class_leaves_out_the_time_for_which_a_replay_holds_an_answer_back(scene):
     async def script(actor):
         try:
             if actor.record.attempt == 1:
                 raise ConnectionError  # So the journal has the step before the ask.
-            if actor.record.attempt == 4:
-                timed_out_twice.set()
+            if actor.record.attempt == 4:  # The answer has now taken longer than the timeout.
+                may_answer.set()
+            if actor.record.attempt >= 4:
+                await asyncio.to_thread(eventually, lambda: scene.books("a") == [5])
             return await scene.account(actor, "a").ask(Account.add, 5)
         finally:
-            await actor.node.step("log", logs.append, actor.record.attempt)
+            await actor.node.step("log", str, "done")
 
-    logs, timed_out_twice = [], threading.Event()
-    scene.open_bank(lambda _: timed_out_twice.wait(TIMEOUT))
+    may_answer = threading.Event()
+    scene.open_bank(lambda _: may_answer.wait(TIMEOUT))
     scene.start(script, timeout=0.5, **FINISH)
-    assert scene.address.ask(Awaiting.play) == "5"
-    assert (logs, scene.books("a")) == ([1], [5])
+    assert (scene.address.ask(Awaiting.play), scene.books("a")) == ("5", [5])
 
 
 @pytest.mark.parametrize("how", ["using", "timeout", "group"])
