@@ -23,7 +23,7 @@ from coterie.actors.membership.messages import Member, MembershipView
 from coterie.actors.messages import ClusterStatus
 from coterie.actors.quorum.founding import FirstNode, Founding
 from coterie.actors.quorum.identities import Identities, QuorumFile, cluster_ids, formed_alone, may_follow, strangers, two_clusters
-from coterie.actors.quorum.readiness import Newcomer
+from coterie.actors.quorum.readiness import Need, Newcomer
 from coterie.actors.quorum.replicas import ReplicaFounding
 from coterie.actors.quorum.topology import (
     LIVE,
@@ -306,7 +306,7 @@ class QuorumManager:
         self._group = ""  # the value of META_GROUP
         self._warn_at = math.inf  # when to log the note about the founding as a warning
         self._newcomer = self._new_newcomer(returns=bool(self._file.now.cluster))
-        self._was_learner = False
+        self._need = Need.NONE
         self._token = secrets.token_hex(4) if config.auto_join else ""
         self._elsewhere: dict[str, str] = {}  # {server: Raft address}, as last sent to Raft
         self._strangers: dict[str, str] = {}
@@ -391,10 +391,10 @@ class QuorumManager:
         elif self._was_server and raft.configuration_is_news:
             self._removed = True
         self._was_server = is_server
-        is_learner = any(server.id == self._observed.me and server.suffrage == "learner" for server in raft.servers)
-        if is_learner and not self._was_learner and self._newcomer is None:  # it was removed while it was paused or cut off
+        need = Need.of(self._observed.me, raft)
+        if need > self._need and self._newcomer is None:
             self._newcomer = self._new_newcomer(returns=False)
-        self._was_learner = is_learner
+        self._need = need
         if raft.leader_id or not is_server:
             self._observed.removed = False
         self._schedule(now)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
+from enum import IntEnum
 from typing import Final
 
 from coterie.actors.membership.messages import Member
@@ -18,6 +19,20 @@ from coterie.actors.raft.messages import RaftView
 DETECTION: Final = 5.0  # seconds in which gossip suspects a voter that died before this node started
 REPLACE_PATIENCE: Final = 60.0  # seconds for which a node waits for the removal of a dead voter, if one more voter may fail
 TOLERANT: Final = 3  # the smallest number of voters that survives a failure
+
+
+class Need(IntEnum):
+    """How much the quorum needs the promotion of a node. Each rise makes it a `Newcomer` again."""
+
+    NONE = 0  # It is no learner.
+    SPARE = 1  # A former voter gets here if it was removed while it was paused or cut off.
+    URGENT = 2  # The quorum survives no failure without it. A voter that was removed just now may not know that, and still be ready.
+
+    @classmethod
+    def of(cls, me: str, raft: RaftView) -> Need:
+        if not any(server.id == me and server.suffrage == "learner" for server in raft.servers):
+            return cls.NONE
+        return cls.URGENT if sum(server.suffrage == "voter" for server in raft.servers) < TOLERANT else cls.SPARE
 
 
 class Newcomer:

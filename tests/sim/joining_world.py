@@ -17,7 +17,7 @@ from coterie.actors.config import Config
 from coterie.actors.errors import CoterieError, Unreachable
 from coterie.actors.membership.messages import Member
 from coterie.actors.quorum.manager import CHANGE_TIMEOUT, CHECK_EVERY, QuorumPolicy, QuorumStep
-from coterie.actors.quorum.readiness import Newcomer
+from coterie.actors.quorum.readiness import Need, Newcomer
 from coterie.actors.quorum.topology import META_CLUSTER, META_RAFT, META_WANTS, NO_CLUSTER
 from coterie.actors.raft.changes import PendingChanges, QuorumChange
 from coterie.actors.raft.messages import ChangeQuorum, RaftView
@@ -73,7 +73,8 @@ class Replica(SimNode):
         self._policy = QuorumPolicy(attrs.evolve(config, node_id=self.id))
         self.newcomer = Newcomer(self.id, config.min_voters, config.max_voters, returns=bool(self.disk.last_index))
         self._leads_in: int | None = None
-        self._was_learner = self._busy = False
+        self._need = Need.NONE
+        self._busy = False
         super().start()
         self._changes = PendingChanges(self.core, self._identify, lambda text: None)
         self._later(self.world.kernel.between(0.0, CHECK_EVERY), self._check_quorum)
@@ -92,7 +93,10 @@ class Replica(SimNode):
         return 0.0 if self.reachable() else self.world.kernel.now - self.ran_at
 
     def is_ready(self) -> bool:
-        return self.reachable() and self.core.leader is not None and not self.newcomer.waits_for
+        if not self.reachable():
+            return False
+        self._note_need(raft_view(self.core, self.now(), {}))  # A real node does that whenever its view changes.
+        return self.core.leader is not None and not self.newcomer.waits_for
 
     def _later(self, delay: float, action: Callable[[], None]) -> None:
         life = self.life
@@ -114,12 +118,15 @@ class Replica(SimNode):
         if leads_in is not None and not self._busy and (step := self._policy.next_step(view, members, {}, CLUSTER, self.now())):
             self._take(step)
 
-    def _check_readiness(self, view: RaftView, members: list[Member]) -> None:
+    def _note_need(self, view: RaftView) -> None:
         config = self.world.config
-        is_learner = any(server.id == self.id and server.suffrage == "learner" for server in view.servers)
-        if is_learner and not self._was_learner and not self.newcomer.waits_for:
+        need = Need.of(self.id, view)
+        if need > self._need and not self.newcomer.waits_for:
             self.newcomer = Newcomer(self.id, config.min_voters, config.max_voters)
-        self._was_learner = is_learner
+        self._need = need
+
+    def _check_readiness(self, view: RaftView, members: list[Member]) -> None:
+        self._note_need(view)
         if self.newcomer.waits_for:
             self.newcomer.update(view, members, self.now())
             if not self.newcomer.waits_for:

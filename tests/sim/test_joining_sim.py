@@ -25,6 +25,10 @@ def test_replacements_never_cost_the_quorum():
         run(seed)
 
 
+def test_a_replacement_waits_although_a_removed_voter_has_woken_and_is_ready():
+    run(368, 3)
+
+
 @pytest.mark.parametrize("bug", BROKEN, ids=lambda bug: bug.__name__)
 def test_the_simulator_finds_each_planted_bug(bug):
     run(find(bug.__name__, BROKEN[bug], run, (FOUND_BY[bug.__name__], *range(400))))  # the bug is the cause

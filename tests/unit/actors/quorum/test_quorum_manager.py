@@ -12,10 +12,12 @@ from coterie import Config
 from coterie.actors.membership.messages import Member, MembershipView
 from coterie.actors.quorum.identities import QuorumFile
 from coterie.actors.quorum.manager import LEADERLESS, QuorumManager
+from coterie.actors.quorum.readiness import DETECTION
 from coterie.actors.quorum.topology import META_CLUSTER, META_GRPC, META_LEADS, META_WANTS, NO_CLUSTER, SOME_CLUSTER, Observed
 from coterie.actors.raft.log import FORCED_TERMS
 from coterie.actors.raft.messages import RaftView, ServerView
 from coterie.actors.runtime import LightFuture
+from coterie.actors.runtime.futures import succeeded
 
 
 class Follower:
@@ -68,6 +70,33 @@ def test_node_added_again_uses_the_same_token(follower: Follower) -> None:
     follower.show_quorum("n1")
     follower.show_quorum("n1", "n2")
     assert follower.token == token
+
+
+def test_ready_spare_is_unready_again_once_a_removal_leaves_two_voters() -> None:
+    """The removed voter may have woken, and still call itself ready."""
+
+    def show_voters(*voters: str) -> None:
+        servers = (*(ServerView(name, f"{name}:9520", "voter") for name in voters), ServerView("n4", "n4:9520", "learner"))
+        observed.raft = RaftView(term=1, leader_id="n1", last_index=9, commit_index=9, catch_up_to=9, servers=servers)
+        manager.views_changed(0.0)
+
+    def check_at(now: float) -> str:
+        manager.on_wake(now)
+        return manager.waits_for()
+
+    config = Config(node_id="n4", hosts="n1,n2,n3,n4", auto_join=True, max_voters=3, insecure_network=True)
+    raft = SimpleNamespace(ask=lambda *_, **__: succeeded(observed.raft))
+    parts: Any = SimpleNamespace(config=config, directory=None, addresses={"raft": "n4:9520"}, raft=raft, quorum_file=QuorumFile(None))
+    parts.quorum_file.keep(cluster="c1")
+    observed = Observed("n4")
+    observed.membership = MembershipView(members=tuple(Member(name, f"{name}:7946", {}, "alive") for name in ("n1", "n2", "n3", "n4")))
+    manager = QuorumManager(parts, observed, {}, lambda future, then: then(future), logging.getLogger("n4"))
+    show_voters("n1", "n2", "n3")
+    assert check_at(0.0)
+    assert check_at(DETECTION) == ""
+    show_voters("n1", "n2")
+    assert manager.waits_for()
+    assert "the quorum needs every voter" in check_at(3 * DETECTION)
 
 
 def test_node_reports_an_empty_log_only_after_raft_has_confirmed_it(follower: Follower) -> None:
