@@ -335,9 +335,11 @@ class QuorumManager:
             return FirstNode(config.node_id, self._components.addresses["raft"], stored.founder, stored.promises)
         return None
 
-    def _new_newcomer(self, returns: bool) -> Newcomer | None:
+    def _new_newcomer(self, returns: bool, was_spare: bool = False) -> Newcomer | None:
         config = self._config
-        return Newcomer(config.node_id, config.min_voters, config.max_voters, returns) if config.hosts and config.auto_join else None
+        if not (config.hosts and config.auto_join):
+            return None
+        return Newcomer(config.node_id, config.min_voters, config.max_voters, returns, was_spare)
 
     def meta(self) -> dict[str, str]:
         """Return the metadata that gossip publishes about this node and its quorum."""
@@ -393,7 +395,7 @@ class QuorumManager:
         self._was_server = is_server
         need = Need.of(self._observed.me, raft)
         if need > self._need and self._newcomer is None:
-            self._newcomer = self._new_newcomer(returns=False)
+            self._newcomer = self._new_newcomer(returns=False, was_spare=self._need is Need.SPARE)
         self._need = need
         if raft.leader_id or not is_server:
             self._observed.removed = False

@@ -40,14 +40,15 @@ class Newcomer:
 
     Args:
         returns: Whether this node was in the cluster before its start. If it is still a voter, it waits for no other one.
+        was_spare: Whether it has been a ready learner until now. It then waits only while the quorum is at risk.
 
     Attributes:
         waits_for: Why this node is not ready, "" from the moment at which it is.
     """
 
-    def __init__(self, me: str, min_voters: int, max_voters: int, returns: bool = False) -> None:
+    def __init__(self, me: str, min_voters: int, max_voters: int, returns: bool = False, was_spare: bool = False) -> None:
         self._me, self._min_voters, self._max_voters, self._returns = me, min_voters, max_voters, returns
-        self._added = math.inf  # when this node first saw itself in the quorum
+        self._added = -math.inf if was_spare else math.inf  # when this node first saw itself in the quorum
         self._voters: set[str] = set()
         self._index = 0  # the end of the log when this node first saw `_voters`
         self.waits_for = "this node waits until the leader adds it to the quorum"

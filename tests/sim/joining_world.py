@@ -122,7 +122,7 @@ class Replica(SimNode):
         config = self.world.config
         need = Need.of(self.id, view)
         if need > self._need and not self.newcomer.waits_for:
-            self.newcomer = Newcomer(self.id, config.min_voters, config.max_voters)
+            self.newcomer = Newcomer(self.id, config.min_voters, config.max_voters, was_spare=self._need is Need.SPARE)
         self._need = need
 
     def _check_readiness(self, view: RaftView, members: list[Member]) -> None:

@@ -96,7 +96,9 @@ def test_ready_spare_is_unready_again_once_a_removal_leaves_two_voters() -> None
     assert check_at(DETECTION) == ""
     show_voters("n1", "n2")
     assert manager.waits_for()
-    assert "the quorum needs every voter" in check_at(3 * DETECTION)
+    assert "the quorum needs every voter" in check_at(DETECTION + 1)
+    show_voters("n1", "n2", "n3")
+    assert check_at(DETECTION + 2) == ""
 
 
 def test_node_reports_an_empty_log_only_after_raft_has_confirmed_it(follower: Follower) -> None:
