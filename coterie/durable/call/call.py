@@ -265,8 +265,13 @@ class ActorCall:
         """
         import asyncio
 
-        if self.is_open and self.task is not None and self.limit is not None and not self.limit.expired() and until > self._postponed_until:
-            since = max(self._postponed_until, asyncio.get_running_loop().time())
+        if not self.is_open or self.task is None or self.main_task is None or self.limit is None:
+            return
+        loop = self.main_task.get_loop()
+        if loop is not asyncio.get_running_loop():  # `reschedule` would move the timer to this other loop, which may close.
+            with contextlib.suppress(RuntimeError):  # A closed event loop raises RuntimeError.
+                loop.call_soon_threadsafe(self.extend_timeout, until)
+        elif not self.limit.expired() and until > (since := max(self._postponed_until, loop.time())):
             self._postponed_until = until
             if (end := self.limit.when()) is not None or self.branches is None:  # A call that only waits has suspended its timeout.
                 self.limit.reschedule((end or since) + until - since)

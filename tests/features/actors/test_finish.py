@@ -3,6 +3,7 @@
 import asyncio
 import math
 import threading
+import time
 
 import pytest
 
@@ -216,6 +217,29 @@ def test_the_timeout_of_the_class_leaves_out_the_time_for_which_a_replay_holds_a
     scene.open_bank(lambda _: may_answer.wait(TIMEOUT))
     scene.start(script, timeout=0.5, **FINISH)
     assert (scene.address.ask(Awaiting.play), scene.books("a")) == ("5", [5])
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("elsewhere", [False, True], ids=["own loop", "other loop"])
+def test_holding_an_outcome_back_neither_shortens_nor_ends_the_timeout_of_the_class(scene, elsewhere):
+    async def script(actor):
+        if actor.record.attempt == 1:
+            await actor.node.step("log", str, "done")
+            raise ConnectionError
+        if actor.record.attempt == 2:
+            began = time.monotonic()
+            try:
+                step = actor.node.step("slow", asyncio.sleep, 1.1)  # This outcome waits for that of "log".
+                await (asyncio.to_thread(asyncio.run, step) if elsewhere else step)
+                await asyncio.Event().wait()
+            finally:
+                lasted.append(time.monotonic() - began)
+        return "ended"
+
+    lasted = []
+    scene.start(script, timeout=2, **FINISH)
+    assert scene.address.ask(Awaiting.play) == "ended"
+    assert lasted[0] > 1.5
 
 
 @pytest.mark.parametrize("how", ["using", "timeout", "group"])
