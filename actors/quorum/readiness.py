@@ -22,7 +22,10 @@ TOLERANT: Final = 3  # the smallest number of voters that survives a failure
 
 
 class Need(IntEnum):
-    """How much the quorum needs the promotion of a node. Each rise makes it a `Newcomer` again."""
+    """How much the quorum needs the promotion of a node.
+
+    Each rise makes that node a `Newcomer` again.
+    """
 
     NONE = 0  # It is no learner.
     SPARE = 1  # A former voter gets here if it was removed while it was paused or cut off.
