@@ -109,12 +109,18 @@ def check_results(cluster: Cluster, numbers: range) -> None:
         assert store.get_many(expected) == expected, f"a result from number {numbers[first]} on is lost"
 
 
-def drain(cluster: Cluster, count: int) -> None:
-    """Acknowledge the messages below this number, each of which must come once."""
+def drain(cluster: Cluster, count: int, keep_up: Cluster | None = None) -> None:
+    """Acknowledge the messages below this number, each of which must come once.
+
+    Args:
+        keep_up: Its node must not fall far behind. Writes don't wait for a slower node, so the drain does, with a current read.
+    """
     seen = bytearray(count)
     with cluster.consumer(prefetch=1000, ttl=60) as consumer:
         consumer.add("backlog")
-        for _ in range(count):
+        for taken in range(count):
+            if keep_up is not None and taken % 5000 == 0:
+                keep_up.queue("backlog").length()
             message = consumer.get(timeout=60)
             assert message is not None, f"{seen.count(0)} messages are lost, from number {seen.index(0)} on"
             number = int.from_bytes(message.data[:4])

@@ -141,7 +141,7 @@ def faults(servers: dict[str, Server], home: Path, results: int, messages: int) 
             command("backup", home / "backup", "--data", servers[second.leader_id].directory)
         with working(steady), step("read all results and drain the queue, through the new disk"), leader.connect() as replaced:
             check_results(replaced, range(results))
-            drain(replaced, messages)
+            drain(replaced, messages, keep_up=cluster)
         assert cluster.status().term == second.term, "there was an election without a cause"
 
 
