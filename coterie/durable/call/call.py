@@ -265,7 +265,7 @@ class ActorCall:
         """
         import asyncio
 
-        if not self.is_open or self.task is None or self.main_task is None or self.limit is None:
+        if not self.is_open or self.main_task is None or self.limit is None:
             return
         loop = self.main_task.get_loop()
         if loop is not asyncio.get_running_loop():  # `reschedule` would move the timer to this other loop, which may close.

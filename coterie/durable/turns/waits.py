@@ -247,6 +247,9 @@ class Waits:
         self.since = self.released_at = math.inf
         self.extended_until = -math.inf  # `_extend_by_reads` lets a replay wait until this time, to make up for time spent reading rows.
         self._extended: list[Wait] = []  # The waits that the replay was delaying when `extended_until` was last extended.
+        # The class's timeout may leave out so many further seconds of delays. Without a limit, a loop of asks could put it off for ever.
+        self._excusable = ORDER_WAIT * self._number
+        self._excused_until = -math.inf
 
     @property
     def open(self) -> Collection[Wait]:
@@ -449,9 +452,19 @@ class Waits:
         # The extension ends with the waits that it was for. A later wait must not inherit the extra delay, or its timeout could expire.
         if not self._extended:
             self.extended_until = -math.inf
-        if (early := self._order.behind_missing) is not None and (on_held_back := beginning_of(early).on_held_back) is not None:
-            on_held_back(min(self._order_limit() - self._now(), ORDER_WAIT))
+        if (delayed := self._order.behind_missing or next(iter(unmatched), None)) is not None:
+            self._excuse(beginning_of(delayed))
         self._end_attempt()
+
+    def _excuse(self, delayed: Beginning) -> None:
+        """Keep the time for which the replay delays a wait out of the class's timeout."""
+        now = self._now()
+        since = max(self._excused_until, now)
+        until = min(self._order_limit(), now + ORDER_WAIT, since + self._excusable)
+        if delayed.on_held_back is not None and until > since:
+            self._excusable -= until - since
+            self._excused_until = until
+            delayed.on_held_back(until - now)
 
     def _match(self, asked: Asked) -> None:
         self._table.move(asked, WaitPhase.PENDING)

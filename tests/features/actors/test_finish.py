@@ -1,6 +1,7 @@
 """With `finish=True`, only a deliberate error ends a message that has begun."""
 
 import asyncio
+import contextlib
 import math
 import threading
 import time
@@ -217,6 +218,54 @@ def test_the_timeout_of_the_class_leaves_out_the_time_for_which_a_replay_holds_a
     scene.open_bank(lambda _: may_answer.wait(TIMEOUT))
     scene.start(script, timeout=0.5, **FINISH)
     assert (scene.address.ask(Awaiting.play), scene.books("a")) == ("5", [5])
+
+
+@pytest.mark.ci
+def test_the_timeout_of_a_class_without_finish_leaves_that_time_out_too(scene):
+    async def script(actor):
+        if actor.record.attempt == 1:
+            await actor.node.step("log", str, "done")
+            raise ConnectionError
+        if actor.record.attempt == 4:  # The answer has now taken longer than the timeout.
+            may_answer.set()
+        if actor.record.attempt >= 4:
+            await asyncio.to_thread(eventually, lambda: scene.books("a") == [5])
+        return await scene.account(actor, "a").ask(Account.add, 5)
+
+    may_answer = threading.Event()
+    scene.open_bank(lambda _: may_answer.wait(TIMEOUT))
+    scene.start(script, timeout=0.5, retries=10, backoff=0.01)
+    scene.tell()
+    assert (scene.results(), scene.books("a")) == (["5"], [5])
+
+
+@pytest.mark.ci
+def test_the_timeout_of_the_class_does_not_hide_that_an_ask_has_changed(scene):
+    async def script(actor):
+        await scene.account(actor, "a").ask(Account.add, actor.record.attempt)
+        raise ConnectionError
+
+    scene.open_bank()
+    scene.start(script, timeout=1, **FINISH)
+    scene.tell()
+    warning(scene, "InvalidRequest")
+    assert scene.books("a") == [1]
+
+
+@pytest.mark.ci
+def test_outcomes_that_a_replay_holds_back_again_and_again_do_not_end_the_timeout_of_the_class(scene):
+    async def script(actor):
+        if actor.record.attempt == 1:
+            await actor.node.step("log", str, "done")
+            raise ConnectionError
+        while actor.record.attempt == 2:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(scene.account(actor, "a").ask(Account.add, 0), 0.2)  # Each answer waits for that of "log".
+        return "ended"
+
+    scene.open_bank()
+    scene.start(script, timeout=1, **FINISH)
+    assert scene.address.ask(Awaiting.play) == "ended"
 
 
 @pytest.mark.ci
