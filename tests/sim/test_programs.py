@@ -50,7 +50,7 @@ def test_an_ask_that_is_no_longer_cancelled_gets_no_timeout_from_its_past() -> N
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("name", ["59120247", "7d7c7db8"], ids=["in a retry", "in a loop"])
+@pytest.mark.parametrize("name", ["59120247", "7d7c7db8", "2577970b"], ids=["in a retry", "in a loop", "by a task group"])
 def test_a_cancel_just_before_the_function_of_a_step_is_no_repeat(name: str) -> None:
     (program,) = (each for each in programs() if each.id == name)
     check([program], stride=1)
