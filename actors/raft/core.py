@@ -629,10 +629,12 @@ class RaftCore(Node):
     def silent(self, now: float) -> frozenset[str]:
         """Return the followers that are disconnected or have stopped answering.
 
-        A follower must have answered a request sent within the last `lease_timeout`. Only a leader has followers.
+        The rule is that of the leader's own lease, so a leader does not report a lost quorum while it has one. Only a leader has followers.
         """
-        since = now - self.settings.lease_timeout
-        return frozenset(peer for peer, progress in self.followers.items() if not progress.connected or progress.contact < since)
+        followers = self.followers.items()
+        return frozenset(
+            peer for peer, progress in followers if not progress.connected or leader.counts_until(self, progress.contact) < now
+        )
 
     def servers(self) -> tuple[Server, ...]:
         """Return the servers of the configuration.

@@ -291,7 +291,7 @@ def on_append_response(node: Node, progress: Progress, token: AppendToken, messa
             on_doubt_changed(node, progress, message.doubt)
         progress.has_room(message.room, node.now)
         progress.spent = message.spent
-        progress.contact = max(progress.contact, token.sent_at)
+        progress.contact = node.now
         if not message.doubt:  # the answer of a follower in doubt counts towards no quorum
             progress.answered = max(progress.answered, token.sent_at)
             progress.round = max(progress.round, token.round)
@@ -459,13 +459,17 @@ def on_snapshot_sent(node: Node, progress: Progress, index: int, message: Respon
 
 
 def lease_end(node: Node) -> float:
-    """Return when this leader steps down if no further answer arrives.
+    """Return when this leader steps down if no further answer arrives."""
+    return counts_until(node, of_quorum(node, node.now, lambda progress: progress.heard, NEVER))
 
-    The lease runs from the arrival of the answers, not from the sending of the requests, because a follower with a slow disk answers late.
-    While this server waited for its own disk, it could not read any answers. So the lease starts again after such a wait, but only once
-    until a quorum answers.
+
+def counts_until(node: Node, heard: float) -> float:
+    """Return when a peer is silent, if its last answer arrived at `heard`.
+
+    The time runs from the arrival of the answer, not from the sending of the request, because a follower with a slow disk answers late.
+    While this server waited for its own disk, it could not read any answers. So the time starts again after such a wait, but only once.
     """
-    lease, heard = node.settings.lease_timeout, of_quorum(node, node.now, lambda progress: progress.heard, NEVER)
+    lease = node.settings.lease_timeout
     began, ended = node.standstill
     return ended + lease if began - lease < heard < ended else heard + lease
 

@@ -349,7 +349,7 @@ class ServerReport:
             "snapshot": The follower needs compacted entries.
             "unreachable": The follower is not connected, or has not answered for the length of a lease.
         lag: How many entries of the leader's log the server lacks. None if unknown.
-        last_contact: The age, in seconds, of the latest request that the server answered.
+        last_contact: The age, in seconds, of the server's latest answer.
         leaving: Whether the server was removed from the configuration, but does not know that yet.
     """
 

@@ -63,7 +63,7 @@ class Progress:
 
     def __init__(self, peer: str, address: str, session: int, connected: bool, next_index: int, now: float) -> None:
         self.id, self.address = peer, address
-        self.contact = now  # when we sent the latest request that the follower answered; before the first answer: when this progress began
+        self.contact = now  # when the latest answer arrived; before the first answer: when this progress began
         self.answered = float("-inf")  # when we sent the latest request that the follower answered without doubt; leases rely on it
         self.heard = now  # when the latest answer without doubt arrived
         self.room = 0  # the follower's disk space according to its latest answer: 0 (enough), LOW or FULL

@@ -85,6 +85,8 @@ def test_nothing_moves_if_all_disks_are_slow(hosts):
     end = time.monotonic() + 45
     while time.monotonic() < end:
         assert hosts.ask() in (None, (hosts.first, hosts.first))
+        status = hosts.clusters[hosts.first].status()
+        assert status.healthy, status.warnings
     status = hosts.clusters["a"].status()
     assert status.healthy
     assert sum("is slow" in warning for warning in status.warnings) == 3

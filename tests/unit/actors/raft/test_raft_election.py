@@ -268,6 +268,7 @@ def test_leader_with_slow_but_steady_followers_stays() -> None:
         due, late = [send for at, send in late if at <= cluster.now], [(at, send) for at, send in late if at > cluster.now]
         for send in due:
             one.core.response(send.peer, send.token, cluster[send.peer].answer(send.request, cluster.now), cluster.now)
+        assert not one.core.silent(cluster.now), "the status would report that the quorum is lost"
     assert one.core.role is RaftRole.LEADER
     assert one.core.leads_alone_until < cluster.now, "the lease must have expired"
     assert len(one.commands()) > 30

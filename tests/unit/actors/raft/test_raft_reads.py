@@ -271,3 +271,13 @@ def test_peer_is_silent_after_a_disconnect_or_a_lease_without_responses():
     cluster.pass_time(0.1)
     assert leader.silent(cluster.now) == {"n2"}
     assert cluster["n3"].core.silent(cluster.now) == frozenset(), "a follower gets no responses, so it can't tell"
+
+
+def test_peer_is_not_silent_for_the_time_in_which_the_leader_waited_for_its_own_disk():
+    cluster = RaftCluster("n1", "n2", "n3")
+    leader = cluster.bootstrap("n1").core
+    lease, began = cluster.settings.lease_timeout, cluster.now
+    leader.stood_still(began, began + 2 * lease)
+    assert leader.silent(began + 2.5 * lease) == frozenset()
+    leader.stood_still(began + 2.5 * lease, began + 4 * lease)
+    assert leader.silent(began + 4 * lease) == {"n2", "n3"}, "a second wait is no excuse"
