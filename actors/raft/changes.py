@@ -182,7 +182,7 @@ def may_promote(healthy: int, voters: int) -> bool:
 
 
 def _can_spare_new_voter(core: RaftCore, now: float) -> bool:
-    unfit = core.silent(now) | {peer for peer, progress in core.followers.items() if progress.doubt or progress.room == FULL}
+    unfit = core.unfit(now) | {peer for peer, progress in core.followers.items() if progress.room == FULL}
     voters = core.configuration.voters()
     return may_promote(sum(voter.id not in unfit for voter in voters), len(voters))
 

@@ -280,11 +280,8 @@ class RaftCore(Node):
         return leader.append_configuration(self, configuration, context)
 
     def _must_have_quorum(self, voters: Sequence[Server]) -> None:
-        """Raise NotCaughtUp if fewer than a quorum of `voters` can store entries now.
-
-        A voter in doubt does not count, since it must catch up first.
-        """
-        unfit = self.silent(self.now) | {peer for peer, progress in self.followers.items() if progress.doubt}
+        """Raise NotCaughtUp if fewer than a quorum of `voters` can store entries now."""
+        unfit = self.unfit(self.now)
         missing = [server.id for server in voters if server.id in unfit]
         if len(voters) - len(missing) < quorum(len(voters)):
             raise NotCaughtUp(missing[0])
@@ -635,6 +632,15 @@ class RaftCore(Node):
         return frozenset(
             peer for peer, progress in followers if not progress.connected or leader.counts_until(self, progress.contact) < now
         )
+
+    def unfit(self, now: float) -> set[str]:
+        """Return the followers that a change of the voters can't count on.
+
+        This is stricter than `silent`, because a wrong guess costs the quorum. A follower must have answered a request sent within the
+        last `lease_timeout`. One in doubt must catch up first.
+        """
+        since = now - self.settings.lease_timeout
+        return {peer for peer, progress in self.followers.items() if not progress.connected or progress.doubt or progress.answered < since}
 
     def servers(self) -> tuple[Server, ...]:
         """Return the servers of the configuration.

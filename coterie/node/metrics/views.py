@@ -64,7 +64,7 @@ class Views(Collector):
         )
         yield gauge_family(
             "coterie_raft_peer_last_contact_seconds",
-            "Time since the leader sent the latest request that a Raft server has answered",
+            "Time since a Raft server last answered the leader",
             ["node"],
             {p.id: max(0.0, p.last_contact) for p in peers if p.last_contact is not None},
         )

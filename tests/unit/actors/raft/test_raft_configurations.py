@@ -236,3 +236,14 @@ def test_voter_cannot_be_removed_when_the_others_would_lack_a_quorum() -> None:
     one.core.change(RemoveServer("n2"), None, cluster.now)
     cluster.propose(b"a")
     assert one.commands() == [b"a"]
+
+
+def test_wait_for_the_leaders_own_disk_does_not_let_a_hung_voter_count_for_a_removal() -> None:
+    cluster = RaftCluster("n1", "n2", "n3")
+    leader = cluster.bootstrap("n1").core
+    cluster["n3"].stuck = True
+    leader.stood_still(cluster.now, cluster.now + 1.4)
+    cluster.now += 1.4
+    cluster.pass_time(0.3)
+    with pytest.raises(refusals.NotCaughtUp, match="n3"):
+        leader.change(RemoveServer("n2"), None, cluster.now)
