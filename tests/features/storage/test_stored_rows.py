@@ -8,7 +8,7 @@ import pytest
 
 from coterie import Cluster, ClusterActor, Rows, StorageError, UndecodablePayload
 from coterie.state.commands import EndProcess
-from tests.support.cores.hiding import hide
+from tests.support.cores.hiding import hide, zero_root
 from tests.support.cores.ledgers import Ledgers
 from tests.support.cores.salvaging import NOW, damage
 from tests.support.ports import free_address, free_entry
@@ -68,6 +68,15 @@ def test_a_row_that_a_damaged_page_hides_is_not_absent(path, prefix, text):
         with pytest.raises(StorageError, match="lacks a row"):
             bob.get(2)
     assert clusterctl("check", str(path)).returncode == 1
+
+
+def test_a_recovery_names_a_restore_if_the_rows_and_their_copied_keys_are_unreadable(path):
+    for table in ("rows 0", "copied keys 0"):
+        zero_root(path / "buffer", table)
+    before = (path / "buffer" / "data.mdb").read_bytes()
+    done = clusterctl("recover", str(path), "--alone")
+    assert done.returncode == 1 and "coterie restore" in done.stderr and "disk is full" not in done.stderr, done.stderr
+    assert (path / "buffer" / "data.mdb").read_bytes() == before
 
 
 def test_a_restored_node_gives_its_rows_to_a_new_replica(path, tmp_path):

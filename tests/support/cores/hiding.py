@@ -45,6 +45,13 @@ def revive(buffer_path, table, write):
     file.write_bytes(file.read_bytes().replace(name + after, name + after[:-ROOT] + before[-ROOT:]))
 
 
+def zero_root(buffer_path, table):
+    _, head = _head_of(buffer_path, table)
+    with (buffer_path / "data.mdb").open("r+b") as file:
+        file.seek(struct.unpack("Q", head[-ROOT:])[0] * mmap.PAGESIZE)
+        file.write(bytes(mmap.PAGESIZE))
+
+
 def _head_of(buffer_path, table):
     with open_engine(buffer_path, LAYOUT, 0, **READ_ONLY) as engine, engine.begin() as transaction:
         return table.encode(), transaction.get(table.encode())

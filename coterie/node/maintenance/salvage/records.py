@@ -43,11 +43,12 @@ class OldBuffer(Source):
         """Yield the intact rows of the shared state, and refuse outdated ones."""
         is_sound = self._view.has_sound_pages(table)  # then the copies may be what is damaged, so we don't read them
         copy_of = partial(self._view.get, layout.KEY_TABLES[table])
-        is_complete = not is_sound and copy_of(KEY_PROGRESS) == COMPLETE
-        for key, body in self.rows(table):
-            if not is_sound and is_outdated(key, seal(key, body), copy_of(key), is_complete):
-                raise Unsalvageable(f"{self.path}: the pages of the table {table!r} lead to an outdated row")
-            yield key, body
+        with self._reading():
+            is_complete = not is_sound and copy_of(KEY_PROGRESS) == COMPLETE
+            for key, body in self.rows(table):
+                if not is_sound and is_outdated(key, seal(key, body), copy_of(key), is_complete):
+                    raise Unsalvageable(f"{self.path}: the pages of the table {table!r} lead to an outdated row")
+                yield key, body
 
 
 def copy_records(old: OldBuffer, log: OldLog, path: Path, identity: Identity) -> list[Loss]:

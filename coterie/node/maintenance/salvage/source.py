@@ -6,6 +6,7 @@ A damaged key misleads LMDB's search, so nothing here looks a key up.
 from __future__ import annotations
 
 from collections.abc import Container, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -48,15 +49,16 @@ class Source:
             raise Unsalvageable(f"this version of coterie doesn't know the format of {path}")
 
     def count(self, table: str) -> int:
-        return self._view.count(table)
+        with self._reading():
+            return self._view.count(table)
 
     def rows(self, table: str) -> Iterator[Row]:
         """Yield the key and the body of each intact row."""
         damaged = []
         count = 0
         last = b""
-        try:
-            expected = self.count(table)
+        expected = self.count(table)
+        with self._reading():
             for key, value in self._view.rows(table):
                 count += 1
                 if count > expected:
@@ -68,11 +70,19 @@ class Source:
                     raise StorageError(f"the pages of the table {table!r} are out of order")
                 last = key
                 yield key, body
-        except StorageError as error:
-            raise Unsalvageable(f"{self.path}: {error}") from error
         if count != expected:  # LMDB may have followed a pointer to an outdated page, whose rows have valid checksums
             raise Unsalvageable(f"{self.path}: the pages of the table {table!r} don't have its {expected} rows")
         self.damaged[table] = damaged
+
+    @contextmanager
+    def _reading(self) -> Iterator[None]:
+        """Surround each read, since any other StorageError counts as a failed write."""
+        try:
+            yield
+        except Unsalvageable:
+            raise
+        except StorageError as error:
+            raise Unsalvageable(f"{self.path}: {error}") from error
 
     def close(self) -> None:
         self._view.close()
