@@ -24,8 +24,6 @@ SIZE: Final = 48  # MiB
 GROWTH: Final = 8  # MiB, for a disk that lacks room for the records of the quorum
 TOPICS: Final = ("a", "b", "c", "d")
 REFUSED: Final = "publishes and commands are refused"
-# A follower that is behind gets a snapshot, or up to 8 MiB of entries at once. Either can exceed the reserve of so small a disk.
-ASKS_FOR_ROOM: Final = "could not install a snapshot.*the disk has no room|the disk of the Raft log is full: a write .* has waited"
 
 
 class Disk:
@@ -39,7 +37,7 @@ class Disk:
         node.config["data_dir"] = str(self._tmpfs.path / "data")
 
     def enlarge_if_asked(self) -> None:
-        refusals = len(re.findall(ASKS_FOR_ROOM, self._log.read_text()))
+        refusals = len(re.findall("could not install a snapshot.*the disk has no room", self._log.read_text()))
         if refusals > self._refusals:
             self._refusals = refusals
             self._tmpfs.enlarge(f"{SIZE + GROWTH * refusals}m")
