@@ -92,7 +92,8 @@ def test_the_runbook_brings_a_paid_order_back(tmp_path: Path, monkeypatch: pytes
             status = clusterctl("status", "--data", host.local("/var/lib/shop/coterie"), "--output", "json")
             assert status.stdout, status.stderr
             archive = json.loads(status.stdout)["Archive"]
-            return bool(asked - archive["Behind"] > paid)
+            # A new leader counts `Behind` from its start, so that figure says nothing until the leader has a lineage with a base.
+            return bool(archive["Lineage"] and not archive["Why"] and asked - archive["Behind"] > paid)
 
         eventually(has_receipt, "the status says that the archive has the receipt", within=WAIT)
         assert "another configuration" not in web.text
