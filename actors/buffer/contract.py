@@ -139,7 +139,7 @@ class BufferWrite:
         cursors: The next record for this node's handler. It may be ahead of the stored records, since delivery does not wait for this
             buffer.
         trim: Batches to remove, as `Trim` or (topic, below). One write removes at most `MOST_TRIMMED` batches and about
-            `MOST_TRIMMED_BYTES`.
+            `MOST_TRIMMED_BYTES`. On a full disk, a write without other changes may remove fewer.
         applied: The (index, term) of the last applied entry. It never decreases.
         dedupe_add, dedupe_drop: Message ids of format 1 to add and to remove. The removal comes first.
         dedupe_limit: The maximum number of message ids of format 1. The oldest ids beyond it are removed. None: no limit.
@@ -416,8 +416,8 @@ def trimmed(state: TopicState, dropped: Iterable[tuple[int, int]]) -> TopicState
 class Trimming:
     """Limits the removals of one write, and sets `more` if some are left over."""
 
-    def __init__(self) -> None:
-        self._batches, self._bytes, self.more = MOST_TRIMMED, MOST_TRIMMED_BYTES, False
+    def __init__(self, batches: int = MOST_TRIMMED) -> None:
+        self._batches, self._bytes, self.more = min(batches, MOST_TRIMMED), MOST_TRIMMED_BYTES, False
 
     def leaving(self, state: TopicState, trim: Trim, batches: Iterable[StoredBatch]) -> Iterator[StoredBatch]:
         """Yield the batches that `trim` removes, within the limits."""

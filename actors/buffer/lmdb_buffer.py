@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import attrs
 
 from coterie.actors.buffer.contract import (
+    MOST_TRIMMED,
     Anew,
     BufferState,
     BufferWrite,
@@ -86,6 +87,7 @@ from coterie.actors.buffer.storage import Storage
 from coterie.actors.disk import lmdb_search
 from coterie.actors.disk.lmdb_env import META, Layout, LmdbEnvironment, LmdbStore, seal
 from coterie.actors.disk.lmdb_meta import Reach
+from coterie.actors.disk.removal import remove_what_fits
 from coterie.actors.errors import DiskFull
 from coterie.proto.command import COMMANDS_TOPIC, STATE_TOPIC
 from coterie.proto.formats import FORMAT_2, FORMAT_3, FORMAT_4, NEWEST_FORMAT
@@ -206,7 +208,12 @@ class LmdbBuffer(LmdbStore):
             if new.head.blocks > STEP_BLOCKS and (stored is None or stored.index < new.head.index):
                 self._keep_in_steps(channel, new)
                 return False
-        outcome = self._environment.write(lambda transaction: _Writer(self, transaction, change).run())
+
+        def write(most_trimmed: int) -> _Writer:
+            return self._environment.write(lambda transaction: _Writer(self, transaction, change, most_trimmed).run())
+
+        only_removes = bool(change.trim) and change == BufferWrite(trim=change.trim)
+        outcome = remove_what_fits(write, MOST_TRIMMED) if only_removes else write(MOST_TRIMMED)
         outcome.adopt(self._mirror)
         recent = self._recent | outcome.states
         self._recent = next((states for states in (recent, outcome.states) if len(states) <= MOST_RECENT), {})
@@ -449,7 +456,7 @@ class _Writer:
     `adopt` updates the mirror afterwards.
     """
 
-    def __init__(self, buffer: LmdbBuffer, transaction: Transaction, change: BufferWrite) -> None:
+    def __init__(self, buffer: LmdbBuffer, transaction: Transaction, change: BufferWrite, most_trimmed: int) -> None:
         self._buffer, self._transaction, self._change = buffer, transaction, change
         self._mirror = buffer._mirror
         self._topics = transaction.stat(buffer._topics)["entries"]  # topics are never removed
@@ -457,7 +464,7 @@ class _Writer:
         self.states: dict[str, TopicState] = {}
         self._before: dict[str, TopicState] = {}
         self._size = self._mirror.size
-        self.trimming = Trimming()
+        self.trimming = Trimming(most_trimmed)
         self._erasures = Erasures()
         self._applied = self._mirror.applied
         self._leaving: list[bytes] = []

@@ -16,6 +16,7 @@ from typing import IO, Any, Final
 
 import pykka
 
+from coterie.actors.disk.removal import remove_what_fits
 from coterie.actors.errors import CoterieError, DiskFull, Overloaded
 from coterie.actors.raft.compaction import MARKS_OF_AGE, Compaction
 from coterie.actors.raft.core import RaftCore
@@ -281,7 +282,7 @@ class SnapshotManager:
                 del self._catching_up[peer]
 
     def make_room(self, serves_followers: bool) -> None:
-        """Remove all unneeded entries, because a write found the disk full.
+        """Remove unneeded entries, because a write found the disk full.
 
         This waits for the state machine.
 
@@ -300,7 +301,8 @@ class SnapshotManager:
                 self._remove_up_to(index)
 
     def _remove_up_to(self, index: int) -> None:
+        """Remove the entries up to `index`, or only the oldest if the disk is full."""
         before = self._log.first_index
-        self._log.compact(index)
+        remove_what_fits(lambda count: self._log.compact(before + count - 1), index - before + 1)
         self._counts.add("entries compacted", self._log.first_index - before)
         self._compaction.compacted(self._log.first_index)

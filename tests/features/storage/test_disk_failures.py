@@ -225,6 +225,44 @@ def test_a_node_with_a_full_disk_catches_up_when_topics_are_deleted(tmp_path: Pa
             node.kill()
 
 
+@pytest.mark.parametrize("store", ["raft", "buffer", "both"])
+def test_a_large_deletion_frees_a_disk_that_is_full_to_its_last_byte(tmp_path: Path, mounts: Mounts, store: str) -> None:
+    """A transaction that removes much needs many free pages in a row, and this disk has none."""
+    disk = Tmpfs(mounts, tmp_path / "disk", "160m")
+    cluster = ProcessCluster(tmp_path, 1)
+    (node,) = cluster.nodes
+    put_on(node, mounts, disk.path, store)
+
+    def retained() -> dict[str, tuple[int, int]]:
+        return {each["topic"]: (each["retained_from"], each["seq"]) for each in node.status(local=True)["topics"]}
+
+    def accepts() -> bool:
+        try:
+            node.ask("publish", topic="t", data="x" * 40_000)
+        except CommandFailed as error:
+            assert error.name == "DiskFull", error
+            return False
+        return True
+
+    try:
+        cluster.start()
+        node.load("before", topics=["t"], size=[40_000, 40_000], in_flight=1, count=1200, timeout=30)
+        assert node.load_done("before")["acked"] == 1200
+        node.load("kept", topics=["kept"], count=20, timeout=30)
+        assert node.load_done("kept")["acked"] == 20
+        eventually(lambda: retained() == {"kept": (1, 20), "t": (1, 1200)}, "all records are stored", within=20)
+        cluster.wait_settled()
+        disk.fill("other")
+        node.ask("delete_topics", topics=["t"])
+        for _ in range(100):
+            eventually(accepts, "the node has room for a record", within=30)
+        node.kill()
+        node.start()
+        eventually(lambda: retained() == {"kept": (1, 20), "t": (1201, 1300)}, "only the deleted records are gone", within=20)
+    finally:
+        node.kill()
+
+
 def test_full_disks_refuse_publishes_until_space_is_freed_in_20_rounds(tmp_path: Path, mounts: Mounts) -> None:
     """`python -m tests.support.processes.full_disks` runs more rounds."""
     outcomes = run(tmp_path, mounts, 20)
