@@ -11,7 +11,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
-from itertools import groupby, islice, takewhile
+from itertools import chain, groupby, islice, takewhile
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -480,10 +480,16 @@ class _Writer:
             self.states[topic] = restarted(topic, before, seq)
             self._drop_below(topic, before, seq)
         appended = set()
+        # LMDB never writes the pages of a value that its own transaction removes. They stay as holes in the file, which count as free
+        # although a full disk can't write them. So the new batches of a topic with a trim are put after it.
+        held: dict[str, deque[StoredBatch]] = {trim[0]: deque() for trim in change.trim}
         rows = self._transaction.cursor(db=self._buffer._batches)  # it stays on its page, which saves a search for each batch
         for topic, batches in groupby(change.batches, itemgetter(0)):
             appended.add(topic)
-            rows.putmulti(sealed_batches(self._id(topic), self._extending(topic, batches)))
+            if topic in held:
+                held[topic].extend(self._extending(topic, batches))
+            else:
+                rows.putmulti(sealed_batches(self._id(topic), self._extending(topic, batches)))
         for topic, next_seq in change.topics.items():
             before = self._state(topic)
             self.states[topic] = after = declared(topic, before, next_seq, topic in appended)
@@ -495,7 +501,9 @@ class _Writer:
             topic = trim[0]
             state = self._state(topic)
             if state.batches:
-                self.states[topic] = trimmed(state, self._drop(topic, state, Trim(*trim)))
+                self.states[topic] = trimmed(state, self._drop(topic, state, Trim(*trim), held[topic]))
+        for topic, rest in held.items():
+            rows.putmulti(sealed_batches(self._id(topic), rest))
         for topic in self._erasures:
             self._erase(topic)
         self._window()
@@ -617,9 +625,20 @@ class _Writer:
         if state.batches:
             self._delete(topic, takewhile(lambda batch: batch.first_seq + batch.count <= below, self._retained(topic, state)))
 
-    def _drop(self, topic: str, state: TopicState, trim: Trim) -> list[tuple[int, int]]:
-        """Remove batches within one write's limits. Return the (count, bytes) of each."""
-        return self._delete(topic, self.trimming.leaving(state, trim, self._retained(topic, state)))
+    def _drop(self, topic: str, state: TopicState, trim: Trim, held: deque[StoredBatch]) -> list[tuple[int, int]]:
+        """Remove batches within one write's limits. Return the (count, bytes) of each.
+
+        Args:
+            held: The last batches of `state`, which are not in the table yet.
+        """
+        count = state.batches - len(held)
+        stored = islice(self._retained(topic, state), count)
+        leaving = self.trimming.leaving(state, trim, chain(stored, tuple(held)))
+        dropped = self._delete(topic, islice(leaving, count))
+        for batch in leaving:
+            held.popleft()
+            dropped.append((batch.count, len(batch.data)))
+        return dropped
 
     def _retained(self, topic: str, state: TopicState) -> Iterator[StoredBatch]:
         return self._buffer._stored(self._transaction, topic, self._id(topic), state.first_seq, state.next_seq)

@@ -40,6 +40,18 @@ def test_reopened_buffer_has_the_same_content_and_accepts_writes(tmp_path: Path)
     buffer.close()
 
 
+def test_batches_that_their_own_write_removes_take_no_pages(tmp_path: Path) -> None:
+    """Such pages would be holes in the file. They count as free, but a full disk can't write them."""
+    buffer = LmdbBuffer.open(tmp_path / "buffer", ME)
+    batches = [StoredBatch("a", seq, 1, seq, bytes([seq]) * (1 << 20)) for seq in range(1, 21)]
+    buffer.write(BufferWrite(batches=batches[:1]))
+    buffer.write(BufferWrite(batches=batches[1:], trim=[("a", 20)]))
+    assert buffer.read("a", 20, MUCH, 9) == batches[-1:]
+    assert (buffer.state("a").first_seq, buffer.size) == (20, 1 << 20)
+    assert buffer.reusable() >> 20 == 1, "only the pages of the first batch"
+    buffer.close()
+
+
 def test_earlier_version_opens_the_buffer_until_it_has_a_newer_table(tmp_path: Path) -> None:
     earlier = mock.patch.object(LmdbBuffer, "layout", attrs.evolve(LmdbBuffer.layout, newest=0))
     block = IdBlock(1, 5, 6, bytes(64))
