@@ -65,7 +65,7 @@ def test_a_node_with_another_gossip_key_or_label_cannot_join(
     eventually(
         lambda: refused(first).get(f"gossip: streams of strangers: {reason}", 0) > 0, "the refused stream is counted by reason", within=30
     )
-    assert "n1/gossip: streams of strangers" in caplog.text and "from 127.0.0.1:" in caplog.text
+    eventually(lambda: "n1/gossip: streams of strangers" in caplog.text and "from 127.0.0.1:" in caplog.text, "it is logged", within=10)
     assert (members(first), members(friend), members(stranger)) == ({"n1", "n2"}, {"n1", "n2"}, {"x"})
     assert refused(friend) == {}
 

@@ -158,7 +158,7 @@ def test_packet_of_a_stranger_is_dropped_counted_and_logged(node, sender, reason
         "the reason is counted",
         within=10,
     )
-    assert f"from 127.0.0.1:{a.transport.port}" in caplog.text
+    eventually(lambda: f"from 127.0.0.1:{a.transport.port}" in caplog.text, "the sender is logged", within=10)
     assert friend.transport.send(*b.address, [Ping(2)])
     assert b.packets.wait(1)[0][0] == (Ping(2),)
 

@@ -244,7 +244,7 @@ def test_plain_connection_to_a_tls_port_is_refused_counted_and_logged(tls, serve
         read_to_end(sock)
         name = f"127.0.0.1:{sock.getsockname()[1]}"
     eventually(lambda: server.counters().get("TLS: plain connections refused") == 1, "the connection is counted", within=10)
-    assert name in caplog.text and "does not use TLS" in caplog.text
+    eventually(lambda: name in caplog.text and "does not use TLS" in caplog.text, "it is logged", within=10)
     plain = call(server.port)
     plain.sessions.wait(1)
     plain.send(VoteRequest(ME, 1, 1, 1), "t")
