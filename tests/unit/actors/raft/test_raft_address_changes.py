@@ -149,3 +149,19 @@ def test_join_as_learner_and_later_promotion() -> None:
     assert change.check(core.configuration) is None and not change.asks, "the learner is already identified"
     assert carry_out(cluster, change) is True
     assert core.configuration.is_voter("n4") and address_of(cluster, "n4") == "n4:9520"
+
+
+def test_wait_for_the_leaders_own_disk_does_not_let_a_hung_voter_count_for_a_promotion() -> None:
+    cluster = RaftCluster("n1", "n2", "n3")
+    cluster.members["n4"] = Member("n4", cluster.settings, cluster.now)
+    core = cluster.bootstrap("n1").core
+    learn = QuorumChange("learn", "n4", "n4:9520", cluster.now + 10, LightFuture(), "n1")
+    assert learn.identified(header("n4"), None) is None and carry_out(cluster, learn) is True
+    cluster["n3"].stuck = True
+    core.stood_still(cluster.now, cluster.now + 1.4)
+    cluster.now += 1.4
+    cluster.pass_time(0.3)
+    change = QuorumChange("promote", "n4", "", cluster.now + 10, LightFuture(), "n1")
+    assert change.advance(core, cluster.now) is None and not core.configuration.is_voter("n4")
+    cluster["n3"].stuck = False
+    assert carry_out(cluster, change) is True and core.configuration.is_voter("n4")
