@@ -58,6 +58,8 @@ EARLY: Final = 8192  # So many waiting entries are uploaded before the interval 
 
 PRUNE_PAUSE: Final = 900.0  # Pruning reads a whole base first, so it waits this long after a failure.
 
+UNREAD: Final = "the leader has not read it yet"
+
 _JOBS: Final = ("upload", "audit", "base", "prune")
 _EXPECTED: Final = (CoterieError, WireError, OSError, pykka.Timeout, pykka.ActorDeadError)
 
@@ -120,11 +122,13 @@ class Archiver:
         if not topology.leads:
             return None
         if topology.term != self._term:
-            return ArchiveStatus(self._config.archive, why="the leader has not read it yet")
+            return ArchiveStatus(self._config.archive, why=UNREAD)
         behind = time.monotonic() - self._complete_at
         why = self._error() or (writer.why_not_whole if writer is not None else "")
         if not why and behind > self._config.archive_interval + GRACE:
             why = "its requests are slow, or hang"
+        elif not why and writer is None:
+            why = UNREAD
         name, base = (writer.lineage.name, writer.base) if writer is not None else ("", None)
         others = tuple(other for other in self._others if other != name)
         return ArchiveStatus(self._config.archive, name, behind, why, base.time / 1000 if base is not None else None, others)

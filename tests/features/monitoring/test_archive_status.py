@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from coterie import Cluster, ClusterActor
 from coterie.actors.management.requests import parse_status
 from coterie.cli import tables
 from coterie.cli.output import OK, status_code
+from coterie.node.archive import archiver
 from coterie.testing import LocalCluster, LocalNode
 from tests.support.http import fetch
 from tests.support.monitoring import metric, warned
@@ -72,6 +74,24 @@ def test_the_command_says_why_the_archive_is_behind(cluster: LocalCluster, archi
     printed = clusterctl("status", "--addr", address(cluster["n2"]), "--output", "table").stdout
     assert f" s behind; {archive.as_uri()}: there is no such directory" in printed
     assert f"other lineages in the archive: {OLD}; each stays until you run" in printed
+
+
+def test_a_new_leader_says_that_it_has_not_read_the_archive(tmp_path: Path, archive: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It counts `behind` from its election, so that figure alone would look healthy."""
+    reads, answers, take_over = threading.Event(), threading.Event(), archiver.take_over
+
+    def slowly(*arguments):
+        reads.set()
+        answers.wait(TIMEOUT)
+        return take_over(*arguments)
+
+    monkeypatch.setattr(archiver, "take_over", slowly)
+    with LocalCluster(1, directory=tmp_path / "nodes", archive=archive.as_uri(), request_timeout=TIMEOUT) as cluster:
+        assert reads.wait(TIMEOUT)
+        shown = cluster.leader.status().archive
+        answers.set()
+        assert shown is not None and (shown.lineage, shown.why) == ("", "the leader has not read it yet")
+        eventually(lambda: (shown := cluster.leader.status().archive) and shown.base_at and not shown.why)
 
 
 def test_the_lines_of_the_archive_in_a_table() -> None:
