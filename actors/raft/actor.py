@@ -75,7 +75,7 @@ from coterie.transport.tls import Tls
 MEASURE_PAUSE: Final = 0.05
 MEASURE_BYTES: Final = 64 << 10
 UPKEEP_PAUSE: Final = 0.01  # the longest time, in seconds, for which waiting callers can delay the upkeep
-ROOM_PAUSE: Final = 0.1  # seconds between two attempts to write to a full disk
+ROOM_PAUSE: Final = 0.1  # the most seconds between two attempts to write to a full disk
 STANDSTILL: Final = 0.1  # during a write that takes more seconds, this server could not read answers, so it does not count them as missing
 SMALL: Final = 4 << 10  # bytes; smaller messages may be handled in the thread that sends them, because that takes little time
 _POLL: Final = 0.05  # seconds between two attempts to continue a quorum change
@@ -551,7 +551,7 @@ class RaftActor(Actor[_Message]):
                 return
             except DiskFull:
                 self._snapshots.make_room(serves_followers=time.monotonic() - began < self._settings.heartbeat_timeout)
-                time.sleep(ROOM_PAUSE)
+                time.sleep(min(ROOM_PAUSE, time.monotonic() - began))  # The removal usually helps at once.
 
     def _tell_events(self, events: list[Any]) -> None:
         assert self._links is not None
