@@ -479,6 +479,28 @@ class _Writer:
             before = self._state(topic)
             self.states[topic] = restarted(topic, before, seq)
             self._drop_below(topic, before, seq)
+        self._change_batches()
+        for topic in self._erasures:
+            self._erase(topic)
+        self._window()
+        for topic, state in self.states.items():
+            name = topic.encode()
+            self._size += state.size - self._before[topic].size
+            put(name, seal(name, pack_topic(self._id(topic), state)), db=self._buffer._topics)
+        if change.applied is not None:
+            self._applied = check_applied(self._applied, change.applied)
+            put(KEY_APPLIED, seal(KEY_APPLIED, pack_applied(self._applied)), db=self._buffer._meta)
+        self._put_documents()
+        if change.reached is not None:
+            put(KEY_REACHED, seal(KEY_REACHED, pack_reached(self._applied[0], change.reached)), db=self._buffer._meta)
+        for channel, new in change.states.items():
+            self._keep(channel, new)
+        self._put_results()
+        return self
+
+    def _change_batches(self) -> None:
+        """Add the new batches, move the positions, and remove what the trims name."""
+        change = self._change
         appended = set()
         # LMDB never writes the pages of a value that its own transaction removes. They stay as holes in the file, which count as free
         # although a full disk can't write them. So the new batches of a topic with a trim are put after it.
@@ -504,23 +526,6 @@ class _Writer:
                 self.states[topic] = trimmed(state, self._drop(topic, state, Trim(*trim), held[topic]))
         for topic, rest in held.items():
             rows.putmulti(sealed_batches(self._id(topic), rest))
-        for topic in self._erasures:
-            self._erase(topic)
-        self._window()
-        for topic, state in self.states.items():
-            name = topic.encode()
-            self._size += state.size - self._before[topic].size
-            put(name, seal(name, pack_topic(self._id(topic), state)), db=self._buffer._topics)
-        if change.applied is not None:
-            self._applied = check_applied(self._applied, change.applied)
-            put(KEY_APPLIED, seal(KEY_APPLIED, pack_applied(self._applied)), db=self._buffer._meta)
-        self._put_documents()
-        if change.reached is not None:
-            put(KEY_REACHED, seal(KEY_REACHED, pack_reached(self._applied[0], change.reached)), db=self._buffer._meta)
-        for channel, new in change.states.items():
-            self._keep(channel, new)
-        self._put_results()
-        return self
 
     def _extending(self, topic: str, batches: Iterator[StoredBatch]) -> Iterator[StoredBatch]:
         """Yield one or more batches of a topic, and move its position behind them."""

@@ -36,6 +36,7 @@ MAKE_ROOM: Final = (
 STORES_NOTHING: Final = "this node stores no new entries, because its disk is full; it continues by itself when there is space again"
 SHARE: Final = 8  # the reserve is at most 1/8 of the file system; a follower stores nothing more when only 1/8 of the reserve is free
 BURST: Final = 4 << 20  # bytes that one transaction may need; a follower keeps this much free, but at most half of its reserve
+OVERFLOW: Final = 16 << 20  # bytes of entries that a log may take beyond the room of the buffer, but at most the reserve
 ENOUGH: Final = 1.25  # a disk that was below its reserve has enough space again when this many times the reserve is free
 
 
@@ -96,6 +97,16 @@ class Reserve:
         # Deleted rows free only pages of the buffer, so those must count for the log too.
         rooms = tuple(self.rooms.values())
         return any(room.level and room.free + min(room.credit, room.reserve // 4) < room.reserve // 2 for room in rooms)
+
+    def overflow(self) -> int:
+        """Return how many bytes the log can take beyond the spare ones of the last `look`.
+
+        Only an entry can delete records, so a full buffer must not stop the log at once.
+        """
+        log = self.rooms.get(LOG)
+        if log is None:
+            return 0
+        return min(log.spare - min(room.spare for room in tuple(self.rooms.values())), log.reserve, OVERFLOW)
 
     def _measure(self, store: LmdbStore, before: Room | None) -> Room:
         system = os.statvfs(store.path)

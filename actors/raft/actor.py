@@ -110,6 +110,7 @@ class RaftActor(Actor[_Message]):
         on_stream: Serves direct streams at the Raft port, see `RaftServer`.
         room: Returns the free space on this node's disks, like `Reserve.look`.
         spent: Returns whether less than half of the reserve was left then.
+        overflow: Returns what the log can take beyond that space, like `Reserve.overflow`.
         remedy: Returns how to make room, like `Reserve.remedy`.
     """
 
@@ -135,6 +136,7 @@ class RaftActor(Actor[_Message]):
         admit: Callable[[socket.socket], bool] | None = None,
         room: Callable[[], tuple[int, int]] = lambda: (0, 1 << 60),
         spent: Callable[[], bool] = lambda: False,
+        overflow: Callable[[], int] = lambda: 0,
         remedy: Callable[[], str] = lambda: MAKE_ROOM,
         seed: int | None = None,
     ) -> None:
@@ -146,7 +148,7 @@ class RaftActor(Actor[_Message]):
         self._on_stored = on_stored
         self._room, self._measure_at = room, 0.0
         self._unmeasured = 0  # bytes
-        self._spent = spent
+        self._spent, self._overflow = spent, overflow
         self._remedy = remedy
         self._refuses = ""  # why this server refuses publishes and commands, "" if it accepts them
         self._sink = Sink(keep=wait_for_sink)
@@ -444,7 +446,7 @@ class RaftActor(Actor[_Message]):
         """Check the disk space, and refuse publishes and commands if voters lack it."""
         self._measure_at = now + MEASURE_PAUSE
         self._unmeasured = 0
-        self.core.set_room(*self._room(), now, self._spent())
+        self.core.set_room(*self._room(), now, self._spent(), self._overflow())
         short = self.core.short_of_room(now)
         self._refuses = ""
         if short:

@@ -38,6 +38,7 @@ from coterie.proto.raft_messages import (
     COMMAND,
     CONFIGURATION,
     FULL,
+    LOW,
     AppendRequest,
     AppendResponse,
     Configuration,
@@ -121,7 +122,8 @@ class RaftCore(Node):
             case AppendRequest():
                 answer = follower.on_append_request(self, message)
                 if self.room and isinstance(answer, AppendResponse):
-                    answer = attrs.evolve(answer, room=self.room, spent=self.spent)
+                    room = LOW if self.log.total_bytes < self.full_at else self.room  # a leader sends no entries to a FULL follower
+                    answer = attrs.evolve(answer, room=room, spent=self.spent or self.room == FULL)
                 return answer if self.doubt is None else doubts.marked(self, answer)
             case VoteRequest():
                 return election.on_vote_request(self, message)
@@ -369,16 +371,18 @@ class RaftCore(Node):
         """
         return partial(leader.log_ends_at, self, self.term, index) if self.decides_alone else None
 
-    def set_room(self, room: int, spare: int, now: float, spent: bool = False) -> None:
+    def set_room(self, room: int, spare: int, now: float, spent: bool = False, overflow: int = 0) -> None:
         """Report this server's free disk space. A leader that is short of it hands over.
 
         Args:
             room: 0 if there is enough space, LOW, or FULL.
             spare: How many more bytes of entries this server can store as a follower.
             spent: Less than half of the reserve is left.
+            overflow: How many bytes it accepts beyond those, once until it has space again. They may hold the deletion that makes space.
         """
-        self.spent = spent
-        self.room, self.now, self.full_at = room, now, self.log.total_bytes + spare
+        total = self.log.total_bytes
+        self.filled_at = min(self.filled_at, total) if room == FULL else total + spare
+        self.room, self.spent, self.now, self.full_at = room, spent, now, self.filled_at + overflow
         if room and self.role is RaftRole.LEADER and self.transferring is None and now >= self.hand_over_at:
             leader.hand_over_for_room(self)
 

@@ -251,6 +251,7 @@ class Node:
         # Disk space
         self.room = 0  # on our own disk: 0, LOW or FULL
         self.spent = False  # whether less than half of our reserve is left
+        self.filled_at = 0  # the total bytes of the log at which the disk is full, or became full
         self.full_at = 1 << 62  # a follower refuses entries once its log has received this many bytes in total
         self.hand_over_at = now  # the earliest time to hand leadership to a server with more space
 

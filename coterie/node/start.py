@@ -483,6 +483,7 @@ class Components:
             admit=local_users.is_of_owner if self._owner_only else None,
             room=self.reserve.look,
             spent=self.reserve.is_spent,
+            overflow=self.reserve.overflow,
             remedy=self.reserve.remedy,
             foreign_snapshots=self.interop.snapshots(),
             on_crash=self.on_crash,

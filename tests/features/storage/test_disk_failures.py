@@ -19,7 +19,7 @@ from tests.support.http import fetch
 from tests.support.processes.checks import check_outcomes, check_same
 from tests.support.processes.commands import clusterctl
 from tests.support.processes.disks import Ext4, Mounts, Tmpfs, missing_requirement
-from tests.support.processes.full_disks import run
+from tests.support.processes.full_disks import ask_leader, run
 from tests.support.processes.nodes import CommandFailed, Node, NodeFailed, ProcessCluster
 from tests.support.waiting import eventually
 
@@ -225,16 +225,18 @@ def test_a_node_with_a_full_disk_catches_up_when_topics_are_deleted(tmp_path: Pa
             node.kill()
 
 
+@pytest.mark.parametrize("count", [1, 3])
 @pytest.mark.parametrize("store", ["raft", "buffer", "both"])
-def test_a_large_deletion_frees_a_disk_that_is_full_to_its_last_byte(tmp_path: Path, mounts: Mounts, store: str) -> None:
-    """A transaction that removes much needs many free pages in a row, and this disk has none."""
-    disk = Tmpfs(mounts, tmp_path / "disk", "160m")
-    cluster = ProcessCluster(tmp_path, 1)
-    (node,) = cluster.nodes
-    put_on(node, mounts, disk.path, store)
+def test_a_large_deletion_frees_disks_that_have_only_a_few_pages_left(tmp_path: Path, mounts: Mounts, store: str, count: int) -> None:
+    """A transaction that removes much needs more free pages in a row than these disks have."""
+    cluster = ProcessCluster(tmp_path, count)
+    node, disks = cluster.nodes[0], [Tmpfs(mounts, tmp_path / f"disk-{each.name}", "160m") for each in cluster.nodes]
+    for each, disk in zip(cluster.nodes, disks, strict=True):
+        put_on(each, mounts, disk.path, store)
 
-    def retained() -> dict[str, tuple[int, int]]:
-        return {each["topic"]: (each["retained_from"], each["seq"]) for each in node.status(local=True)["topics"]}
+    def all_retain(topics: dict[str, tuple[int, int]]) -> bool:
+        statuses = [each.status(local=True) for each in cluster.nodes]
+        return all({row["topic"]: (row["retained_from"], row["seq"]) for row in status["topics"]} == topics for status in statuses)
 
     def accepts() -> bool:
         try:
@@ -250,17 +252,21 @@ def test_a_large_deletion_frees_a_disk_that_is_full_to_its_last_byte(tmp_path: P
         assert node.load_done("before")["acked"] == 1200
         node.load("kept", topics=["kept"], count=20, timeout=30)
         assert node.load_done("kept")["acked"] == 20
-        eventually(lambda: retained() == {"kept": (1, 20), "t": (1, 1200)}, "all records are stored", within=20)
+        eventually(lambda: all_retain({"kept": (1, 20), "t": (1, 1200)}), "all records are stored", within=20)
         cluster.wait_settled()
-        disk.fill("other")
-        node.ask("delete_topics", topics=["t"])
+        for disk in disks:
+            disk.fill("other", leave=40 << 10)
+        if store != "raft":  # The log makes its own room.
+            eventually(lambda: all(map(lacks_space, cluster.nodes)), "all nodes have noticed", within=20)
+        ask_leader(cluster, "delete_topics", topics=["t"])
         for _ in range(100):
-            eventually(accepts, "the node has room for a record", within=30)
+            eventually(accepts, "there is room for a record", within=30)
         node.kill()
         node.start()
-        eventually(lambda: retained() == {"kept": (1, 20), "t": (1201, 1300)}, "only the deleted records are gone", within=20)
+        eventually(lambda: all_retain({"kept": (1, 20), "t": (1201, 1300)}), "only the deleted records are gone", within=20)
     finally:
-        node.kill()
+        for each in cluster.nodes:
+            each.kill()
 
 
 def test_full_disks_refuse_publishes_until_space_is_freed_in_20_rounds(tmp_path: Path, mounts: Mounts) -> None:

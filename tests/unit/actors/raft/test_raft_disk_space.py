@@ -75,6 +75,23 @@ def test_full_follower_refuses_entries_of_a_leader_that_does_not_know_of_it(thre
     assert three["n3"].core.counters["entries_refused_for_room"] == 1
 
 
+def test_full_followers_store_a_deletion_in_their_overflow_and_no_more(three: RaftCluster) -> None:
+    def measure() -> None:
+        for name in ("n2", "n3"):
+            three[name].core.set_room(FULL, 0, three.now, overflow=1000)
+        three.pass_time(0.3)
+
+    measure()
+    leader = three["n1"].core
+    assert leader.short_of_room(three.now) == {"n2", "n3"} and not leader.has_half_reserve()
+    stored = [b"deletes a topic", bytes(1000)]
+    for command in (*stored, b"too much"):
+        three.propose(command)
+        measure()
+    assert three["n2"].commands() == three["n3"].commands() == stored
+    assert {each.room for each in leader.followers.values()} == {FULL}
+
+
 def test_leader_reports_too_little_space_when_less_than_a_quorum_has_some(three: RaftCluster) -> None:
     leader = three["n1"].core
     assert not leader.short_of_room(three.now)
