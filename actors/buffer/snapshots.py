@@ -45,7 +45,7 @@ from coterie.actors.buffer.snapshot_process import NoChild, write_in_child
 from coterie.actors.buffer.storage import Storage
 from coterie.actors.disk.flush import SYNC_BYTES
 from coterie.actors.disk.lmdb_env import DATA_FILE, Damaged
-from coterie.actors.errors import CoterieError, Overloaded, StorageError
+from coterie.actors.errors import CoterieError, DiskFull, Overloaded, StorageError
 from coterie.actors.raft.messages import RaftSnapshot
 from coterie.actors.reserve import is_small, spare
 from coterie.actors.runtime import LightFuture
@@ -383,8 +383,7 @@ def restore(buffer: ReplicationBuffer, stream: IO[bytes], content: Content, mark
         for topic, (_, first_seq) in content.topics.items()
         if topic not in CHANNELS and topic not in restart and (stored := state.topics.get(topic)) is not None
     ]
-    while buffer.write(BufferWrite(trim=trims)):
-        pass
+    _remove(buffer, trims)
     frames = _Frames(stream)
     blocks = {channel: Anew(partial(frames.blocks, kind)) for channel, (_, kind) in STATE_FRAMES.items()}
     batches: Iterable[StoredBatch] = Anew(partial(frames.batches, known))
@@ -397,7 +396,22 @@ def restore(buffer: ReplicationBuffer, stream: IO[bytes], content: Content, mark
             _make_way(buffer, state, {topic: content.topics[topic] for topic in restart}, unhandled)
             restart = {}
             batches = _write_steps(buffer, batches)
-        buffer.write(_last_write(state, content, mark, blocks, rows.storage, batches, restart))
+        last = _last_write(state, content, mark, blocks, rows.storage, batches, restart)
+        try:
+            buffer.write(last)
+        except DiskFull:
+            # A full disk can remove much only in steps. The old states keep their commands, since the next attempt may fail too.
+            if not (trims := [(topic, seq) for topic, seq in restart.items() if topic not in CHANNELS and topic in state.topics]):
+                raise
+            buffer.write(BufferWrite(reached=reached(buffer, buffer.load())))
+            _remove(buffer, trims)
+            buffer.write(last)
+
+
+def _remove(buffer: ReplicationBuffer, trims: Sequence[tuple[str, int]]) -> None:
+    """Remove the records of each topic below a seq, in several transactions."""
+    while buffer.write(BufferWrite(trim=trims)):
+        pass
 
 
 def _newer_rows(buffer: ReplicationBuffer) -> ArrivingRows:
@@ -512,8 +526,7 @@ def _find_room(buffer: ReplicationBuffer, topics: Mapping[str, tuple[int, int]],
     """
     if has_room():
         return
-    while buffer.write(BufferWrite(trim=[(topic, first_seq) for topic, (_, first_seq) in topics.items()])):
-        pass
+    _remove(buffer, [(topic, first_seq) for topic, (_, first_seq) in topics.items()])
     if not has_room():
         raise OSError(errno.ENOSPC, "the disk has no room for the snapshot; free space on it")
 
@@ -538,8 +551,7 @@ def _make_way(
         stored = state.topics.get(topic)
         if stored is not None and stored.batches:
             trims.append((topic, stored.next_seq if topic in restart else _first_kept(topic, stored, first_seq, unhandled)))
-    while buffer.write(BufferWrite(trim=trims)):
-        pass
+    _remove(buffer, trims)
     buffer.write(BufferWrite(restart=restart))
     return known
 

@@ -201,18 +201,21 @@ def test_a_node_with_a_full_disk_drops_records_that_its_handler_has_not_received
             node.kill()
 
 
-def test_a_node_with_a_full_disk_catches_up_when_topics_are_deleted(tmp_path: Path, mounts: Mounts) -> None:
+@pytest.mark.parametrize(("store", "size", "count", "left"), [("both", "32m", 800, 1 << 20), ("buffer", "96m", 4800, 40 << 10)])
+def test_a_node_with_a_full_disk_catches_up_when_topics_are_deleted(
+    tmp_path: Path, mounts: Mounts, store: str, size: str, count: int, left: int
+) -> None:
     """Only the deletion can free space on its disk, and it is behind entries that the node has no space for."""
-    disk = Tmpfs(mounts, tmp_path / "disk", "32m")
+    disk = Tmpfs(mounts, tmp_path / "disk", size)
     cluster = ProcessCluster(tmp_path)
     n1, _, n3 = cluster.nodes
-    put_on(n3, mounts, disk.path, "both")
+    put_on(n3, mounts, disk.path, store)
     try:
         cluster.start()
-        n1.load("before", topics=["t"], size=[10_000, 10_000], in_flight=8, count=800, timeout=30)
-        assert n1.load_done("before")["acked"] == 800
+        n1.load("before", topics=["t"], size=[10_000, 10_000], in_flight=8, count=count, timeout=30)
+        assert n1.load_done("before")["acked"] == count
         cluster.wait_settled()
-        disk.fill("other", leave=1 << 20)
+        disk.fill("other", leave=left)
         eventually(lambda: any("is full" in warning for warning in n3.status(local=True)["warnings"]), "its disk is full", within=10)
         n1.load("missed", topics=["t"], size=[10_000, 10_000], in_flight=8, count=1500, timeout=30)
         assert n1.load_done("missed")["acked"] == 1500
