@@ -76,6 +76,8 @@ def _encode_append(request: AppendRequest) -> bytes:
     fields: dict[str, object] = {"Addr": address}
     if notes is not None:
         fields |= {"CoterieDoubt": (notes.token, notes.settled_at), "CoterieSeen": notes.seen}
+    if request.needed:
+        fields["CoterieNeeded"] = True
     fields |= {
         "Entries": entry_structs(request.entries),
         "ID": header.id or None,
@@ -541,6 +543,7 @@ _SUCCESS: Final = {"Success": _Field("success", StructReader.boolean, False), **
 _FIELDS: Final[dict[type[Any], dict[str, _Field]]] = {
     AppendRequest: {
         "CoterieDoubt": _Field("notes", _pair, None),
+        "CoterieNeeded": _Field("needed", StructReader.boolean, False),
         "Entries": _Field("entries", _entries, None),
         "LeaderCommitIndex": _Field("commit"),
         "PrevLogEntry": _Field("prev_index"),

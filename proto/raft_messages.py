@@ -125,6 +125,7 @@ class AppendRequest:
     Attributes:
         entries: None in some heartbeats of Go leaders.
         notes: Only coterie leaders send them.
+        needed: The leader knows that the follower's disk is full, but no quorum can store these entries without it.
     """
 
     header: Header
@@ -134,6 +135,7 @@ class AppendRequest:
     commit: int
     entries: tuple[LogEntry, ...] | None
     notes: Notes | None = None
+    needed: bool = False
 
 
 LOW: Final = 1  # values of `AppendResponse.room`
@@ -151,7 +153,8 @@ class AppendResponse:
         conflict: If the logs do not match, the term of the follower's entry at prev_index, and the first index of that term.
         doubt: A token above 0 while the follower may lack entries that it has acknowledged earlier. Such an answer does not count towards a
             quorum.
-        room: LOW while the follower's disk has less free space than its reserve. FULL while the follower stores no entries for that reason.
+        room: LOW while the follower's disk has less free space than its reserve. FULL while the follower stores no entries for that reason,
+            apart from a few that are `needed`.
         spent: The follower has less than half of its reserve left.
     """
 

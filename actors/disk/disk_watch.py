@@ -99,9 +99,9 @@ class Reserve:
         return any(room.level and room.free + min(room.credit, room.reserve // 4) < room.reserve // 2 for room in rooms)
 
     def overflow(self) -> int:
-        """Return how many bytes the log can take beyond the spare ones of the last `look`.
+        """Return the bytes that the log can take beyond the spare ones of `look`.
 
-        Only an entry can delete records, so a full buffer must not stop the log at once.
+        Only an entry can delete records, so a full buffer must not stop a log that the quorum needs.
         """
         log = self.rooms.get(LOG)
         if log is None:

@@ -38,7 +38,6 @@ from coterie.proto.raft_messages import (
     COMMAND,
     CONFIGURATION,
     FULL,
-    LOW,
     AppendRequest,
     AppendResponse,
     Configuration,
@@ -122,8 +121,7 @@ class RaftCore(Node):
             case AppendRequest():
                 answer = follower.on_append_request(self, message)
                 if self.room and isinstance(answer, AppendResponse):
-                    room = LOW if self.log.total_bytes < self.full_at else self.room  # a leader sends no entries to a FULL follower
-                    answer = attrs.evolve(answer, room=room, spent=self.spent or self.room == FULL)
+                    answer = attrs.evolve(answer, room=self.room, spent=self.spent)
                 return answer if self.doubt is None else doubts.marked(self, answer)
             case VoteRequest():
                 return election.on_vote_request(self, message)
@@ -378,11 +376,11 @@ class RaftCore(Node):
             room: 0 if there is enough space, LOW, or FULL.
             spare: How many more bytes of entries this server can store as a follower.
             spent: Less than half of the reserve is left.
-            overflow: How many bytes it accepts beyond those, once until it has space again. They may hold the deletion that makes space.
+            overflow: How many bytes it stores beyond those if the quorum needs it. They count from the moment when the disk became full.
         """
         total = self.log.total_bytes
-        self.filled_at = min(self.filled_at, total) if room == FULL else total + spare
-        self.room, self.spent, self.now, self.full_at = room, spent, now, self.filled_at + overflow
+        self.full_at = min(self.full_at, total) if room == FULL else total + spare
+        self.room, self.spent, self.overflow, self.now = room, spent, overflow, now
         if room and self.role is RaftRole.LEADER and self.transferring is None and now >= self.hand_over_at:
             leader.hand_over_for_room(self)
 

@@ -82,7 +82,8 @@ def _append(node: Node, request: AppendRequest) -> AppendResponse | RpcError:
     refusal = _mismatch(node, request)
     if refusal is not None:
         return refusal
-    if node.log.total_bytes >= node.full_at and request.entries and request.entries[-1].index > node.log.last_index:
+    limit = node.full_at + (node.overflow if request.needed else 0)
+    if node.log.total_bytes >= limit and request.entries and request.entries[-1].index > node.log.last_index:
         node.counters["entries_refused_for_room"] += 1
         return RpcError(
             "the disk has no space for entries", AppendResponse(node.header, node.term, node.log.last_index, success=False, room=FULL)

@@ -174,7 +174,7 @@ def _fill_window(node: Node, progress: Progress, shared: Shared) -> None:
         if _needs_snapshot(node, progress):
             _send_snapshot(node, progress)
             return
-        if progress.room == FULL:
+        if progress.room == FULL and not _is_needed(node, progress):
             break  # the follower's answers to heartbeats tell when it has space again
         # Reading old entries from the disk would delay new ones, so a follower that needs them gets few requests at a time.
         if progress.next < node.log.first_in_memory and progress.inflight >= settings.max_catch_up_inflight:
@@ -184,13 +184,25 @@ def _fill_window(node: Node, progress: Progress, shared: Shared) -> None:
         _send_heartbeat(node, progress)
 
 
+def _is_needed(node: Node, progress: Progress) -> bool:
+    """Return whether to send entries to this follower although its disk is full.
+
+    We do if nothing can commit without it, since only an entry can delete records. Otherwise it should keep its last space for the snapshot.
+    """
+    if progress.next <= node.commit or node.now < progress.retry_at or progress.id not in node.configurations.voting:
+        return False
+    voters = [node.followers.get(voter) for voter in node.configurations.voting if voter != node.me.id]
+    able = sum(each is not None and each.connected and each.room != FULL and not each.in_doubt for each in voters)
+    return able + node.is_voter < node.quorum
+
+
 def _needs_snapshot(node: Node, progress: Progress) -> bool:
     """Return whether this follower needs a snapshot instead of entries.
 
     It does if our log no longer has the entries, or if its disk has been full for a while. The entries that it lacks may delete topics or
     lower the retention. A snapshot frees that space before it needs any.
     """
-    lacks_entries = progress.next <= node.log.last_index
+    lacks_entries = progress.next <= node.commit
     return progress.next < node.log.first_index or (lacks_entries and node.now >= progress.full_since + FULL_PATIENCE)
 
 
@@ -252,7 +264,9 @@ def _send(node: Node, progress: Progress, prev: int, entries: tuple[LogEntry, ..
         notes = doubt.notes(node, progress)
         if not progress.doubt:
             progress.tell_at = node.now + node.settings.heartbeat_timeout
-    request = AppendRequest(node.header, node.term, prev, node.log.term(prev), commit, entries, notes)
+    request = AppendRequest(
+        node.header, node.term, prev, node.log.term(prev), commit, entries, notes, bool(entries) and progress.room == FULL
+    )
     token = AppendToken(progress.session, progress.epoch, node.term, prev, len(entries), size, node.now, node.reads.round)
     node.before.append(Send(progress.id, progress.address, request, token))
     progress.last_sent, progress.round_sent = node.now, node.reads.round
@@ -310,6 +324,8 @@ def on_append_response(node: Node, progress: Progress, token: AppendToken, messa
         if current and token.size >= 0:
             progress.probe(token.prev + 1)
             progress.back_off(node.now)
+            if progress.room == FULL:
+                progress.retry_at = node.now + node.settings.heartbeat_timeout
     node.pump_wanted = True
 
 

@@ -251,8 +251,8 @@ class Node:
         # Disk space
         self.room = 0  # on our own disk: 0, LOW or FULL
         self.spent = False  # whether less than half of our reserve is left
-        self.filled_at = 0  # the total bytes of the log at which the disk is full, or became full
         self.full_at = 1 << 62  # a follower refuses entries once its log has received this many bytes in total
+        self.overflow = 0  # so many bytes later, it refuses those that the quorum needs too
         self.hand_over_at = now  # the earliest time to hand leadership to a server with more space
 
         # The leader, as a follower knows it

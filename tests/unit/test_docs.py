@@ -205,6 +205,7 @@ def test_errors_and_messages_exist(page: Path) -> None:
         "ThreadingActor",
         "CoterieConflict",
         "CoterieDoubt",
+        "CoterieNeeded",
         "CoterieRoom",
         "CoterieSeen",
         "CoterieSpent",

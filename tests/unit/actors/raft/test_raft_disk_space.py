@@ -75,21 +75,36 @@ def test_full_follower_refuses_entries_of_a_leader_that_does_not_know_of_it(thre
     assert three["n3"].core.counters["entries_refused_for_room"] == 1
 
 
-def test_full_followers_store_a_deletion_in_their_overflow_and_no_more(three: RaftCluster) -> None:
-    def measure() -> None:
-        for name in ("n2", "n3"):
-            three[name].core.set_room(FULL, 0, three.now, overflow=1000)
-        three.pass_time(0.3)
+def fill_buffers(cluster: RaftCluster, *names: str) -> None:
+    """Report full disks whose logs have room for 1,000 bytes."""
+    for name in names:
+        cluster[name].core.set_room(FULL, 0, cluster.now, overflow=1000)
+    cluster.pass_time(0.3)
 
-    measure()
-    leader = three["n1"].core
-    assert leader.short_of_room(three.now) == {"n2", "n3"} and not leader.has_half_reserve()
+
+def test_full_followers_store_what_the_quorum_needs_within_their_overflow(three: RaftCluster) -> None:
+    fill_buffers(three, "n2", "n3")
+    three.pass_time(20.0)
     stored = [b"deletes a topic", bytes(1000)]
     for command in (*stored, b"too much"):
         three.propose(command)
-        measure()
+        fill_buffers(three, "n2", "n3")
+    three.pass_time(10.0)
     assert three["n2"].commands() == three["n3"].commands() == stored
-    assert {each.room for each in leader.followers.values()} == {FULL}
+    assert three["n2"].core.counters["entries_refused_for_room"] <= 11, "the leader tries once a second"
+    assert not three["n1"].core.counters["snapshots_sent"], "it would have nothing that they lack"
+
+
+def test_full_follower_keeps_its_overflow_while_the_others_form_a_quorum(three: RaftCluster) -> None:
+    three["n3"].core.set_room(FULL, 0, three.now, overflow=1000)
+    for command in COMMANDS:  # the leader learns of the full disk after the first
+        three.propose(command)
+        three.pass_time(1.2)
+    assert three["n2"].commands() == COMMANDS and three["n3"].commands() == []
+    fill_buffers(three, "n2")
+    three.propose(b"deletes a topic")
+    three.pass_time(0.3)
+    assert three["n2"].commands() == [*COMMANDS, b"deletes a topic"] and three["n3"].commands() == []
 
 
 def test_leader_reports_too_little_space_when_less_than_a_quorum_has_some(three: RaftCluster) -> None:
