@@ -125,7 +125,7 @@ class AppendRequest:
     Attributes:
         entries: None in some heartbeats of Go leaders.
         notes: Only coterie leaders send them.
-        needed: The leader knows that the follower's disk is full, but no quorum can store these entries without it.
+        needed: The leader knows that the follower's disk is full, but the voters with room are no quorum.
     """
 
     header: Header

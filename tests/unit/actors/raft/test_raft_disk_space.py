@@ -99,12 +99,12 @@ def test_full_follower_keeps_its_overflow_while_the_others_form_a_quorum(three: 
     three["n3"].core.set_room(FULL, 0, three.now, overflow=1000)
     for command in COMMANDS:  # the leader learns of the full disk after the first
         three.propose(command)
-        three.pass_time(1.2)
+        three.pass_time(0.6)
     assert three["n2"].commands() == COMMANDS and three["n3"].commands() == []
     fill_buffers(three, "n2")
     three.propose(b"deletes a topic")
-    three.pass_time(0.3)
-    assert three["n2"].commands() == [*COMMANDS, b"deletes a topic"] and three["n3"].commands() == []
+    three.pass_time(1.0)
+    assert three["n2"].commands() == three["n3"].commands() == [*COMMANDS, b"deletes a topic"]
 
 
 def test_leader_reports_too_little_space_when_less_than_a_quorum_has_some(three: RaftCluster) -> None:
