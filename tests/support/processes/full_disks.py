@@ -37,7 +37,7 @@ class Disk:
         node.config["data_dir"] = str(self._tmpfs.path / "data")
 
     def enlarge_if_asked(self) -> None:
-        refusals = len(re.findall("could not install a snapshot.*the disk has no room", self._log.read_text()))
+        refusals = len(re.findall("could not install a snapshot.*the disk (?:has no room|is full)", self._log.read_text()))
         if refusals > self._refusals:
             self._refusals = refusals
             self._tmpfs.enlarge(f"{SIZE + GROWTH * refusals}m")
