@@ -187,12 +187,14 @@ def _fill_window(node: Node, progress: Progress, shared: Shared) -> None:
 def _is_needed(node: Node, progress: Progress) -> bool:
     """Return whether to send entries to this follower although its disk is full.
 
-    We do if nothing can commit without full followers, since only an entry can delete records. Otherwise it should keep its last space for the snapshot.
+    We do if nothing can commit without full followers, since only an entry can delete records. Otherwise it should keep its last space
+    for the snapshot.
     """
     if node.now < progress.retry_at or progress.id not in node.configurations.voting:
         return False
     voters = [node.followers.get(voter) for voter in node.configurations.voting if voter != node.me.id]
-    able = sum(each is not None and each.connected and each.room != FULL and not each.in_doubt for each in voters)
+    answering = [each for each in voters if each is not None and each.connected and node.now < counts_until(node, each.heard)]
+    able = sum(each.room != FULL and not each.in_doubt for each in answering)
     return able + node.is_voter < node.quorum
 
 

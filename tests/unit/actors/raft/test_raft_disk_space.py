@@ -107,6 +107,14 @@ def test_full_follower_keeps_its_overflow_while_the_others_form_a_quorum(three: 
     assert three["n2"].commands() == three["n3"].commands() == [*COMMANDS, b"deletes a topic"]
 
 
+def test_full_follower_stores_a_deletion_if_the_voter_with_room_hangs(three: RaftCluster) -> None:
+    fill_buffers(three, "n3")
+    three["n2"].stuck = True
+    three.propose(b"deletes a topic")
+    three.pass_time(3.0)
+    assert three["n1"].commands() == three["n3"].commands() == [b"deletes a topic"]
+
+
 def test_leader_reports_too_little_space_when_less_than_a_quorum_has_some(three: RaftCluster) -> None:
     leader = three["n1"].core
     assert not leader.short_of_room(three.now)
