@@ -604,13 +604,13 @@ class RaftCore(Node):
             if room:
                 short.add(server.id)
             else:
-                able += progress is None or progress.connected
+                able += progress is None or leader.answers(self, progress, now)
         return frozenset(short) if short and (able < self.quorum or self.room == FULL) else frozenset()
 
     def has_half_reserve(self) -> bool:
         """Return whether a quorum with this leader has half of its reserve left."""
         others = [self.followers.get(server.id) for server in self.configuration.voters()]
-        able = sum(each is not None and each.connected and not each.spent and each.room != FULL for each in others)
+        able = sum(each is not None and leader.answers(self, each, self.now) and not each.spent and each.room != FULL for each in others)
         return not self.spent and self.room != FULL and able + 1 >= self.quorum
 
     def followers_have(self) -> int:
@@ -630,10 +630,7 @@ class RaftCore(Node):
 
         The rule is that of the leader's own lease, so a leader does not report a lost quorum while it has one. Only a leader has followers.
         """
-        followers = self.followers.items()
-        return frozenset(
-            peer for peer, progress in followers if not progress.connected or leader.counts_until(self, progress.contact) < now
-        )
+        return frozenset(peer for peer, progress in self.followers.items() if not leader.answers(self, progress, now))
 
     def unfit(self, now: float) -> set[str]:
         """Return the followers that a change of the voters can't count on.

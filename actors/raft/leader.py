@@ -193,8 +193,7 @@ def _is_needed(node: Node, progress: Progress) -> bool:
     if node.now < progress.retry_at or progress.id not in node.configurations.voting:
         return False
     voters = [node.followers.get(voter) for voter in node.configurations.voting if voter != node.me.id]
-    answering = [each for each in voters if each is not None and each.connected and node.now < counts_until(node, each.heard)]
-    able = sum(each.room != FULL and not each.in_doubt for each in answering)
+    able = sum(each is not None and answers(node, each, node.now) and each.room != FULL and not each.in_doubt for each in voters)
     return able + node.is_voter < node.quorum
 
 
@@ -490,6 +489,11 @@ def counts_until(node: Node, heard: float) -> float:
     lease = node.settings.lease_timeout
     began, ended = node.standstill
     return ended + lease if began - lease < heard < ended else heard + lease
+
+
+def answers(node: Node, progress: Progress, now: float) -> bool:
+    """Return whether a follower is connected and has not stopped answering."""
+    return progress.connected and now <= counts_until(node, progress.contact)
 
 
 def _keeps_lease(node: Node) -> bool:

@@ -131,6 +131,15 @@ def test_leader_reports_too_little_space_when_less_than_a_quorum_has_some(three:
     assert leader.short_of_room(three.now) == {"n2"}, "an unreachable server offers no space"
 
 
+def test_hung_voter_offers_no_space(three: RaftCluster) -> None:
+    leader = three["n1"].core
+    three["n3"].core.set_room(LOW, 1 << 20, three.now, spent=True)
+    for hangs, short in ((False, set()), (True, {"n3"})):
+        three["n2"].stuck = hangs
+        three.pass_time(3.0)
+        assert (leader.short_of_room(three.now), leader.has_half_reserve()) == (short, not hangs)
+
+
 def test_leader_with_a_full_disk_transfers_to_a_server_with_space(three: RaftCluster) -> None:
     set_disk_space(three, n2=LOW)
     set_disk_space(three, n1=LOW)
