@@ -604,13 +604,13 @@ class RaftCore(Node):
             if room:
                 short.add(server.id)
             else:
-                able += progress is None or leader.answers(self, progress, now)
+                able += progress is None or progress.is_present(now)
         return frozenset(short) if short and (able < self.quorum or self.room == FULL) else frozenset()
 
     def has_half_reserve(self) -> bool:
         """Return whether a quorum with this leader has half of its reserve left."""
         others = [self.followers.get(server.id) for server in self.configuration.voters()]
-        able = sum(each is not None and leader.answers(self, each, self.now) and not each.spent and each.room != FULL for each in others)
+        able = sum(each is not None and each.is_present(self.now) and not each.spent and each.room != FULL for each in others)
         return not self.spent and self.room != FULL and able + 1 >= self.quorum
 
     def followers_have(self) -> int:

@@ -193,7 +193,7 @@ def _is_needed(node: Node, progress: Progress) -> bool:
     if node.now < progress.retry_at or progress.id not in node.configurations.voting:
         return False
     voters = [node.followers.get(voter) for voter in node.configurations.voting if voter != node.me.id]
-    able = sum(each is not None and answers(node, each, node.now) and each.room != FULL and not each.in_doubt for each in voters)
+    able = sum(each is not None and each.is_present(node.now) and each.room != FULL and not each.in_doubt for each in voters)
     return able + node.is_voter < node.quorum
 
 
@@ -642,7 +642,7 @@ def hand_over_for_room(node: Node) -> None:
         progress
         for server in node.other_voters()
         if (progress := node.followers.get(server.id)) is not None
-        and progress.connected
+        and answers(node, progress, node.now)
         and not progress.room
         and not progress.in_doubt
         and progress.state is ProgressState.REPLICATE

@@ -111,7 +111,7 @@ def test_full_follower_stores_a_deletion_if_the_voter_with_room_hangs(three: Raf
     fill_buffers(three, "n3")
     three["n2"].stuck = True
     three.propose(b"deletes a topic")
-    three.pass_time(3.0)
+    three.pass_time(6.0)
     assert three["n1"].commands() == three["n3"].commands() == [b"deletes a topic"]
 
 
@@ -131,13 +131,21 @@ def test_leader_reports_too_little_space_when_less_than_a_quorum_has_some(three:
     assert leader.short_of_room(three.now) == {"n2"}, "an unreachable server offers no space"
 
 
-def test_hung_voter_offers_no_space(three: RaftCluster) -> None:
+def test_hung_voter_offers_no_space_after_five_seconds(three: RaftCluster) -> None:
     leader = three["n1"].core
     three["n3"].core.set_room(LOW, 1 << 20, three.now, spent=True)
-    for hangs, short in ((False, set()), (True, {"n3"})):
-        three["n2"].stuck = hangs
-        three.pass_time(3.0)
-        assert (leader.short_of_room(three.now), leader.has_half_reserve()) == (short, not hangs)
+    three["n2"].stuck = True
+    three.pass_time(4.0)
+    assert not leader.short_of_room(three.now) and leader.has_half_reserve(), "a short stall must not fail new work"
+    three.pass_time(2.0)
+    assert leader.short_of_room(three.now) == {"n3"} and not leader.has_half_reserve()
+
+
+def test_leader_below_its_reserve_passes_over_a_hung_voter(three: RaftCluster) -> None:
+    three["n2"].stuck = True
+    three.pass_time(1.0)
+    set_disk_space(three, n1=LOW)
+    assert three.leaders() == ["n3"]
 
 
 def test_leader_with_a_full_disk_transfers_to_a_server_with_space(three: RaftCluster) -> None:
