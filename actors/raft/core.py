@@ -597,20 +597,19 @@ class RaftCore(Node):
         of other servers.
         """
         self.now = max(self.now, now)
-        short, able = set(), 0
+        short, able, present = set(), 0, leader.present_voters(self)
         for server in self.configuration.voters():
             progress = self.followers.get(server.id)
             room = self.room if server.id == self.me.id else progress.room if progress is not None else 0
             if room:
                 short.add(server.id)
             else:
-                able += progress is None or progress.is_present(now)
+                able += progress is None or progress in present
         return frozenset(short) if short and (able < self.quorum or self.room == FULL) else frozenset()
 
     def has_half_reserve(self) -> bool:
         """Return whether a quorum with this leader has half of its reserve left."""
-        others = [self.followers.get(server.id) for server in self.configuration.voters()]
-        able = sum(each is not None and each.is_present(self.now) and not each.spent and each.room != FULL for each in others)
+        able = sum(not each.spent and each.room != FULL for each in leader.present_voters(self))
         return not self.spent and self.room != FULL and able + 1 >= self.quorum
 
     def followers_have(self) -> int:

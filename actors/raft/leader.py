@@ -40,6 +40,7 @@ from coterie.proto.raft_messages import (
 
 HAND_OVER_PAUSE: Final = 10.0  # seconds between two attempts to hand leadership to a server with more disk space
 FULL_PATIENCE: Final = 5.0  # seconds for which a follower with a full disk can make space by itself, before we send it a snapshot
+HANG_PATIENCE: Final = 5.0  # seconds without an answer, after which a voter's disk space no longer counts
 NEVER: Final = float("-inf")
 
 Shared = dict[tuple[int, int], tuple[tuple[LogEntry, ...], int]]
@@ -192,9 +193,19 @@ def _is_needed(node: Node, progress: Progress) -> bool:
     """
     if node.now < progress.retry_at or progress.id not in node.configurations.voting:
         return False
-    voters = [node.followers.get(voter) for voter in node.configurations.voting if voter != node.me.id]
-    able = sum(each is not None and each.is_present(node.now) and each.room != FULL and not each.in_doubt for each in voters)
+    able = sum(each.room != FULL and not each.in_doubt for each in present_voters(node))
     return able + node.is_voter < node.quorum
+
+
+def present_voters(node: Node) -> list[Progress]:
+    """Return the other voters that are neither down nor hung, whose space counts.
+
+    A voter hangs if a quorum has answered a request that we sent `HANG_PATIENCE` after its last answer. So neither a short stall nor a
+    pause of this server makes new work fail.
+    """
+    since = of_quorum(node, node.now, lambda progress: progress.answered, NEVER) - HANG_PATIENCE
+    voting = node.configurations.voting
+    return [each for each in node.followers.values() if each.id in voting and each.connected and each.contact > since]
 
 
 def _needs_snapshot(node: Node, progress: Progress) -> bool:

@@ -33,7 +33,6 @@ INITIAL_BACKOFF: Final = 0.01  # seconds; so are the next three
 MAX_BACKOFF: Final = 1.0
 INITIAL_SNAPSHOT_BACKOFF: Final = 0.5
 MAX_SNAPSHOT_BACKOFF: Final = 30.0
-HANG_PATIENCE: Final = 5.0  # seconds without an answer, after which a follower's disk space no longer counts
 SNAPSHOT_SHARE: Final = 10  # a follower with a full disk gets no new snapshot for this many times as long as the last one took
 
 
@@ -103,13 +102,6 @@ class Progress:
     @property
     def in_doubt(self) -> bool:
         return self.doubt > 0
-
-    def is_present(self, now: float) -> bool:
-        """Return whether the follower's disk space counts.
-
-        This waits much longer than the lease, because a short stall must not make new work fail.
-        """
-        return self.connected and now < self.contact + HANG_PATIENCE
 
     def probe(self, next_index: int) -> None:
         """Return to one request at a time.

@@ -141,6 +141,12 @@ def test_hung_voter_offers_no_space_after_five_seconds(three: RaftCluster) -> No
     assert leader.short_of_room(three.now) == {"n3"} and not leader.has_half_reserve()
 
 
+def test_leaders_own_pause_does_not_make_a_voter_count_as_hung(three: RaftCluster) -> None:
+    set_disk_space(three, n3=LOW)
+    leader = three["n1"].core
+    assert not leader.short_of_room(three.now + 6.0) and leader.has_half_reserve()
+
+
 def test_leader_below_its_reserve_passes_over_a_hung_voter(three: RaftCluster) -> None:
     three["n2"].stuck = True
     three.pass_time(1.0)
