@@ -9,6 +9,7 @@ import os
 import random
 import socket
 import tempfile
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
@@ -35,15 +36,17 @@ class _Ports:
     def __init__(self) -> None:
         self._locks: list[int] = []
         self._ports = self._all()
+        self._turn = threading.Lock()  # Only one thread at a time may run the generator.
 
     def pair(self) -> int:
         """Return a port that is free for TCP and UDP, and whose next port is free, too."""
-        for port in itertools.islice(self._ports, self.MOST * self.BLOCK):
-            with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
-                stack.enter_context(socket.socket()).bind(("127.0.0.1", port))
-                stack.enter_context(socket.socket(socket.AF_INET, socket.SOCK_DGRAM)).bind(("127.0.0.1", port))
-                stack.enter_context(socket.socket()).bind(("127.0.0.1", port + 1))
-                return port
+        with self._turn:
+            for port in itertools.islice(self._ports, self.MOST * self.BLOCK):
+                with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
+                    stack.enter_context(socket.socket()).bind(("127.0.0.1", port))
+                    stack.enter_context(socket.socket(socket.AF_INET, socket.SOCK_DGRAM)).bind(("127.0.0.1", port))
+                    stack.enter_context(socket.socket()).bind(("127.0.0.1", port + 1))
+                    return port
         raise AssertionError("all ports of this test process are in use")
 
     def _all(self) -> Iterator[int]:
