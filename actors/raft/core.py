@@ -610,7 +610,7 @@ class RaftCore(Node):
     def has_half_reserve(self) -> bool:
         """Return whether a quorum with this leader has half of its reserve left."""
         able = sum(not each.spent and each.room != FULL for each in leader.present_voters(self))
-        return not self.spent and self.room != FULL and able + 1 >= self.quorum
+        return not self.spent and self.room != FULL and able + self.is_voter >= self.quorum
 
     def followers_have(self) -> int:
         """Return the lowest match index of the followers that accept entries.

@@ -7,6 +7,7 @@ only once.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from typing import Final, TypeVar
 
@@ -200,12 +201,12 @@ def _is_needed(node: Node, progress: Progress) -> bool:
 def present_voters(node: Node) -> list[Progress]:
     """Return the other voters that are neither down nor hung, whose space counts.
 
-    A voter hangs if a quorum has answered a request that we sent `HANG_PATIENCE` after its last answer. So neither a short stall nor a
-    pause of this server makes new work fail.
+    A voter hangs if a quorum has answered a request that we sent `HANG_PATIENCE` after we began to wait for that voter. So neither a short
+    stall nor a pause of this server makes new work fail.
     """
     since = of_quorum(node, node.now, lambda progress: progress.answered, NEVER) - HANG_PATIENCE
     voting = node.configurations.voting
-    return [each for each in node.followers.values() if each.id in voting and each.connected and each.contact > since]
+    return [each for each in node.followers.values() if each.id in voting and each.connected and each.awaited > since]
 
 
 def _needs_snapshot(node: Node, progress: Progress) -> bool:
@@ -282,6 +283,7 @@ def _send(node: Node, progress: Progress, prev: int, entries: tuple[LogEntry, ..
     token = AppendToken(progress.session, progress.epoch, node.term, prev, len(entries), size, node.now, node.reads.round)
     node.before.append(Send(progress.id, progress.address, request, token))
     progress.last_sent, progress.round_sent = node.now, node.reads.round
+    progress.awaited = min(progress.awaited, node.now)
     progress.commit_sent = max(progress.commit_sent, commit)
 
 
@@ -318,6 +320,7 @@ def on_append_response(node: Node, progress: Progress, token: AppendToken, messa
         progress.has_room(message.room, node.now)
         progress.spent = message.spent
         progress.contact = node.now
+        progress.awaited = node.now if progress.inflight or progress.unanswered_heartbeats else math.inf
         if not message.doubt:  # the answer of a follower in doubt counts towards no quorum
             progress.answered = max(progress.answered, token.sent_at)
             progress.round = max(progress.round, token.round)

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from coterie.actors.raft.configurations import RemoveServer
 from coterie.actors.raft.node import ProgressState
 from coterie.actors.raft.ready import TransferFailed
+from coterie.actors.raft.settings import Settings
 from coterie.proto.raft_messages import FULL, LOW, AppendRequest
 from tests.support.cores.raft_cluster import RaftCluster
 
@@ -145,6 +147,27 @@ def test_leaders_own_pause_does_not_make_a_voter_count_as_hung(three: RaftCluste
     set_disk_space(three, n3=LOW)
     leader = three["n1"].core
     assert not leader.short_of_room(three.now + 6.0) and leader.has_half_reserve()
+
+
+def test_voter_hangs_from_the_first_request_after_the_leaders_pause() -> None:
+    cluster = RaftCluster("n1", "n2", "n3", settings=Settings(heartbeat_timeout=4.0, election_timeout=4.0, lease_timeout=4.0))
+    leader = cluster.bootstrap("n1").core
+    set_disk_space(cluster, n3=LOW)
+    cluster.now += 3.0
+    cluster["n2"].stuck = True
+    cluster.pass_time(4.5)
+    assert cluster.leaders() == ["n1"] and not leader.short_of_room(cluster.now)
+    cluster.pass_time(1.5)
+    assert leader.short_of_room(cluster.now) == {"n3"}
+
+
+def test_leader_that_removes_itself_does_not_count_its_own_reserve(three: RaftCluster) -> None:
+    leader = three["n1"].core
+    three["n3"].core.set_room(LOW, 1 << 20, three.now, spent=True)
+    three.pass_time(0.3)
+    assert leader.has_half_reserve()
+    leader.change(RemoveServer("n1"), None, three.now)
+    assert not leader.has_half_reserve()
 
 
 def test_leader_below_its_reserve_passes_over_a_hung_voter(three: RaftCluster) -> None:
