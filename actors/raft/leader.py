@@ -201,8 +201,8 @@ def _is_needed(node: Node, progress: Progress) -> bool:
 def present_voters(node: Node) -> list[Progress]:
     """Return the other voters that are neither down nor hung, whose space counts.
 
-    A voter hangs if a quorum has answered a request that we sent `HANG_PATIENCE` after we began to wait for that voter. So neither a short
-    stall nor a pause of this server makes new work fail.
+    A voter hangs if a quorum has answered a request that we sent `HANG_PATIENCE` after we began to wait for that voter. So a short stall
+    doesn't make new work fail, and neither does a pause of this server before it asks.
     """
     since = of_quorum(node, node.now, lambda progress: progress.answered, NEVER) - HANG_PATIENCE
     voting = node.configurations.voting

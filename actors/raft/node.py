@@ -65,7 +65,7 @@ class Progress:
         self.id, self.address = peer, address
         self.contact = now  # when the latest answer arrived; before the first answer: when this progress began
         self.answered = float("-inf")  # when we sent the latest request that the follower answered without doubt; leases rely on it
-        self.awaited = math.inf  # since when we have waited for its next answer; infinite while it owes none
+        self.awaited = now  # since when we have waited for its next answer; infinite while it is connected and owes none
         self.heard = now  # when the latest answer without doubt arrived
         self.room = 0  # the follower's disk space according to its latest answer: 0 (enough), LOW or FULL
         self.spent = False  # whether it has less than half of its reserve left

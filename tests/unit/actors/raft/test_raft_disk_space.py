@@ -161,6 +161,25 @@ def test_voter_hangs_from_the_first_request_after_the_leaders_pause() -> None:
     assert leader.short_of_room(cluster.now) == {"n3"}
 
 
+@pytest.mark.parametrize("new_leader", [False, True])
+def test_voter_that_returns_hung_still_offers_no_space(three: RaftCluster, new_leader: bool) -> None:
+    three.stop("n2")
+    if new_leader:
+        three["n1"].core.transfer("n3", three.now)
+        three.pass_time(1.0)
+    assert three.leaders() == ["n3" if new_leader else "n1"]
+    low = "n1" if new_leader else "n3"
+    set_disk_space(three, **{low: LOW})
+    three.pass_time(6.0)
+    three["n2"].stuck = True
+    three.gone.remove("n2")
+    three.pass_time(0.3)
+    assert three.leader().core.short_of_room(three.now) == {low}
+    three["n2"].stuck = False
+    three.reconnect((three.leader().name, "n2"))
+    assert not three.leader().core.short_of_room(three.now)
+
+
 def test_leader_that_removes_itself_does_not_count_its_own_reserve(three: RaftCluster) -> None:
     leader = three["n1"].core
     three["n3"].core.set_room(LOW, 1 << 20, three.now, spent=True)
