@@ -212,7 +212,8 @@ class RaftCore(Node):
         self.links.pop(peer, None)
         progress = self.followers.get(peer)
         if progress is not None:
-            progress.connected, progress.awaited = False, min(progress.awaited, now)
+            progress.connected = False
+            progress.awaited = min(progress.awaited, now)  # if it returns hung, its absence still counts
         if self.role is RaftRole.FOLLOWER and self.leader is not None and self.leader.id == peer and self.leader_disconnected_at is None:
             self.leader_disconnected_at = now
             self.election_deadline = min(self.election_deadline, now + self.spread(self.settings.disconnect_grace))
