@@ -202,7 +202,7 @@ def present_voters(node: Node) -> list[Progress]:
     """Return the other voters that are neither down nor hung, whose space counts.
 
     A voter hangs if a quorum has answered a request that we sent `HANG_PATIENCE` after we began to wait for that voter. So a short stall
-    doesn't make new work fail, and neither does a pause of this server before it asks.
+    doesn't make new work fail, and neither does a pause of this server while it waits for no answer from that voter.
     """
     since = of_quorum(node, node.now, lambda progress: progress.answered, NEVER) - HANG_PATIENCE
     voting = node.configurations.voting
