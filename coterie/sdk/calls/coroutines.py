@@ -28,13 +28,14 @@ LOOP_POLL: Final = 0.02  # seconds between checks of a stopped event loop
 
 
 T = TypeVar("T")
+Call = Callable[[], Awaitable[object]]
 
 _OURS: Final = contextvars.ContextVar("coterie_function", default=False)  # inherited by the asyncio tasks that a function creates
 _WITNESS: Final = contextvars.ContextVar["asyncio.Task[None] | None"]("coterie_witness", default=None)  # see `Running`
 
 
 class _Contained(Coroutine[object, object, object]):
-    """The coroutine of an asyncio task that a function has created.
+    """The coroutine of a call's asyncio task, or of one that its function has created.
 
     asyncio raises a SystemExit or KeyboardInterrupt of a task out of the loop, which ends the server. So they become ordinary errors.
     """
@@ -84,35 +85,38 @@ class TaskFactory:
 
 
 class Running:
-    """An awaitable on an event loop.
+    """A call on an event loop.
 
     An application that ends cancels all tasks of its loop. The call then ends with LoopEnded, however its function reacts.
     An idle task is the witness of that, since nobody else has a reason to cancel it.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, borrowed: bool, awaitable: Awaitable[object], began: Began) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, borrowed: bool, call: Call, began: Began) -> None:
         self.loop = loop
         self.ended = Future[object]()  # it stays open if the loop ends first, until somebody calls `abandon`
         self._borrowed = borrowed  # the loop belongs to the application, which may end it
         self._task: asyncio.Task[None] | None = None
         self._witness: asyncio.Task[None] | None = None
-        self._beginning = loop.call_soon_threadsafe(self._begin, awaitable, began)
+        self._beginning = loop.call_soon_threadsafe(self._begin, call, began)
 
-    def _begin(self, awaitable: Awaitable[object], began: Began) -> None:
+    def _begin(self, call: Call, began: Began) -> None:
         TaskFactory.install(self.loop)
-        task = self._task = self.loop.create_task(self._await(awaitable))
-        task.add_done_callback(partial(self._cancelled, awaitable))
+        task = self._task = self.loop.create_task(_begun(self._await(call)))
+        task.add_done_callback(self._cancelled)
         if self._borrowed:
-            self._witness = asyncio.Task(_outlast(task), loop=self.loop)  # past the factory, which may trace each task
+            self._witness = asyncio.Task(_begun(_outlast(task)), loop=self.loop)  # past the factory, which may trace each task
             self._witness._log_destroy_pending = False  # type: ignore[attr-defined]
         began(partial(self.loop.call_soon_threadsafe, task.cancel))
 
-    async def _await(self, awaitable: Awaitable[object]) -> None:
+    async def _await(self, call: Call) -> None:
+        await asyncio.sleep(0)  # see `_begun`
+        if self.ended.done():  # it was abandoned, and the application runs the loop again
+            return
         _OURS.set(True)
         _WITNESS.set(self._witness)
         with contextlib.suppress(InvalidStateError):  # it was abandoned
             try:
-                result = await awaitable
+                result = await call()
             except (asyncio.CancelledError, GeneratorExit):
                 raise
             except BaseException as error:  # noqa: BLE001 - asyncio would raise a SystemExit out of the loop, and end the server
@@ -123,9 +127,7 @@ class Running:
                 else:
                     self.ended.set_result(result)
 
-    def _cancelled(self, awaitable: Awaitable[object], task: asyncio.Future[None]) -> None:
-        if asyncio.iscoroutine(awaitable):  # otherwise Python warns about one that was cancelled before its first step
-            awaitable.close()
+    def _cancelled(self, task: asyncio.Future[None]) -> None:
         with contextlib.suppress(InvalidStateError):  # it has ended by itself
             if _all_cancelled(self._task, self._witness):
                 self.ended.set_exception(LoopEnded())
@@ -145,7 +147,23 @@ class Running:
             self.ended.set_exception(LoopEnded())
 
 
+def _begun(coroutine: Coroutine[object, object, None]) -> Coroutine[object, object, None]:
+    """Run a coroutine up to its first line, which must be `await asyncio.sleep(0)`.
+
+    A loop may end before the first step of a task, and Python warns about a coroutine that has never begun.
+    """
+    coroutine.send(None)
+    return cast("Coroutine[object, object, None]", _Contained(coroutine))  # a task factory can't await a bare one that has begun
+
+
+def _discard(awaitable: Awaitable[object]) -> None:
+    """Close a coroutine that has never begun, about which Python would warn."""
+    if inspect.iscoroutine(awaitable) and inspect.getcoroutinestate(awaitable) == inspect.CORO_CREATED:
+        awaitable.close()
+
+
 async def _outlast(task: asyncio.Task[None]) -> None:
+    await asyncio.sleep(0)  # see `_begun`
     if not task.done():
         await asyncio.wait((task,))
 
@@ -175,13 +193,13 @@ class CoroutineRunner:
         except RuntimeError:
             return
 
-    def start(self, awaitable: Awaitable[object], began: Began) -> Running:
-        """Run `awaitable` in the caller's context. The caller must watch the result.
+    def start(self, call: Call, began: Began) -> Running:
+        """Await `call()` in the caller's context. The caller must watch the result.
 
         See `loop.EventLoop.call` for `began`.
         """
         loop = self._current()
-        return Running(loop, loop is self._given, awaitable, began)
+        return Running(loop, loop is self._given, call, began)
 
     @staticmethod
     def current_task() -> object:
@@ -198,14 +216,19 @@ class CoroutineRunner:
         """
         return _all_cancelled(asyncio.current_task(), _WITNESS.get())
 
-    def run(self, awaitable: Awaitable[T], began: Began) -> T:
-        """Wait until `awaitable` has finished, and return its result."""
-        running = self.start(awaitable, began)
+    def run(self, awaitable: Awaitable[T], began: Began, around: Callable[[Awaitable[T]], Awaitable[T]] = lambda bare: bare) -> T:
+        """Wait until `around(awaitable)` has finished, and return its result."""
+        try:
+            running = self.start(partial(around, awaitable), began)
+        except Exception:  # the loop has just closed, or the system refused a thread for a new one
+            _discard(awaitable)
+            raise
         while not running.ended.done():
             with contextlib.suppress(TimeoutError, CancelledError):
                 running.ended.exception(LOOP_CHECK)
             if not running.ended.done() and has_ended(running.loop):
                 running.abandon()
+        _discard(awaitable)
         if (error := running.ended.exception()) is not None:  # `result` overlooks an exception that counts as false
             raise error
         return cast(T, running.ended.result())

@@ -82,7 +82,7 @@ class EventLoop:
         """Return the result of a call. Wait for an awaitable, even if it is cancelled."""
         if result is None:  # the usual case, for which `isawaitable` is slow
             return None
-        return self.coroutines().run(like_a_request(result, kind), began) if inspect.isawaitable(result) else result
+        return self.coroutines().run(result, began, functools.partial(like_a_request, kind=kind)) if inspect.isawaitable(result) else result
 
     def coroutines(self) -> CoroutineRunner:
         if self._runner is None:

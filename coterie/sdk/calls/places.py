@@ -206,7 +206,7 @@ class OnEventLoop:
     def _begin(self, execution: Execution, invocation: Performer, ended: Ended) -> None:
         try:
             self._loop.wait_until_open()
-            running = self._loop.coroutines().start(self._perform(execution, invocation), invocation.run._began_async)
+            running = self._loop.coroutines().start(partial(self._perform, execution, invocation), invocation.run._began_async)
         except Exception as error:  # noqa: BLE001 - the loop has just closed, or the system refused a thread for a new one
             ended(invocation.not_started(error))
         else:

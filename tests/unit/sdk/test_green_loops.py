@@ -23,7 +23,7 @@ async def view():
     print(running.ended.result(), asyncio.current_task() is task)
 
 runner = CoroutineRunner()
-running = runner.start(call(), lambda cancel: None)
+running = runner.start(call, lambda cancel: None)
 entered.wait()
 asyncio.run(view())
 """
