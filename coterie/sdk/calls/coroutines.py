@@ -12,6 +12,7 @@ import inspect
 import os
 import threading
 import time
+import types
 import weakref
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from concurrent.futures import CancelledError, Future, InvalidStateError
@@ -34,19 +35,16 @@ _OURS: Final = contextvars.ContextVar("coterie_function", default=False)  # inhe
 _WITNESS: Final = contextvars.ContextVar["asyncio.Task[None] | None"]("coterie_witness", default=None)  # see `Running`
 
 
-class _Contained(Coroutine[object, object, object]):
-    """The coroutine of a call's asyncio task, or of one that its function has created.
+class _Wrapped(Coroutine[object, object, T]):
+    """Passes each step on to another coroutine."""
 
-    asyncio raises a SystemExit or KeyboardInterrupt of a task out of the loop, which ends the server. So they become ordinary errors.
-    """
-
-    def __init__(self, inner: Coroutine[object, object, object]) -> None:
+    def __init__(self, inner: Coroutine[object, object, T]) -> None:
         self._inner = inner
 
     def __getattr__(self, name: str) -> object:  # debuggers and anyio read `cr_frame` and the like
         return getattr(self._inner, name)
 
-    def __await__(self) -> Generator[object, object, object]:
+    def __await__(self) -> Generator[object, object, T]:
         return self._inner.__await__()
 
     def send(self, value: object) -> object:
@@ -57,6 +55,16 @@ class _Contained(Coroutine[object, object, object]):
 
     def close(self) -> None:
         self._inner.close()
+
+    def _step(self, step: Callable[..., object], *args: object) -> object:
+        return step(*args)
+
+
+class _Contained(_Wrapped[object]):
+    """The coroutine of an asyncio task that a function has created.
+
+    asyncio raises a SystemExit or KeyboardInterrupt of a task out of the loop, which ends the server. So they become ordinary errors.
+    """
 
     def _step(self, step: Callable[..., object], *args: object) -> object:
         try:
@@ -109,7 +117,7 @@ class Running:
         began(partial(self.loop.call_soon_threadsafe, task.cancel))
 
     async def _await(self, call: Call) -> None:
-        await asyncio.sleep(0)  # see `_begun`
+        await _pause()  # see `_begun`
         if self.ended.done():  # it was abandoned, and the application runs the loop again
             return
         _OURS.set(True)
@@ -148,12 +156,18 @@ class Running:
 
 
 def _begun(coroutine: Coroutine[object, object, None]) -> Coroutine[object, object, None]:
-    """Run a coroutine up to its first line, which must be `await asyncio.sleep(0)`.
+    """Run a coroutine up to its first line, which must be `await _pause()`.
 
     A loop may end before the first step of a task, and Python warns about a coroutine that has never begun.
     """
     coroutine.send(None)
-    return cast("Coroutine[object, object, None]", _Contained(coroutine))  # a task factory can't await a bare one that has begun
+    return _Wrapped(coroutine)  # a task factory can't await a bare one that has begun
+
+
+@types.coroutine
+def _pause() -> Generator[None, None, None]:
+    """Act like `asyncio.sleep(0)`, which an application's tests may replace."""
+    yield
 
 
 def _discard(awaitable: Awaitable[object]) -> None:
@@ -163,7 +177,7 @@ def _discard(awaitable: Awaitable[object]) -> None:
 
 
 async def _outlast(task: asyncio.Task[None]) -> None:
-    await asyncio.sleep(0)  # see `_begun`
+    await _pause()  # see `_begun`
     if not task.done():
         await asyncio.wait((task,))
 

@@ -1,17 +1,20 @@
-"""An event loop that ends just before a call begins leaves no warning, and the call runs once elsewhere."""
+"""How an `async` call begins and ends on an event loop that belongs to the application."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import gc
+import sys
 import threading
+from functools import partial
+from unittest import mock
 
 import django.conf  # noqa: F401 - with Django, a second coroutine surrounds that of the function
 import pytest
 
 from coterie import Cluster
-from coterie.sdk.calls.coroutines import Running
+from coterie.sdk.calls.coroutines import CoroutineRunner, Running
 from coterie.testing import in_memory
 from tests.support.waiting import eventually
 
@@ -64,3 +67,29 @@ def run_until_repeated(kind, passes, afterwards):
             if afterwards == "resumed":
                 loop.run_until_complete(asyncio.sleep(0.01))
     return loops
+
+
+def test_an_async_task_runs_in_an_asyncio_task_while_a_test_patches_sleep():
+    cluster = Cluster(node_id="n1")
+
+    @cluster.task(retries=0)
+    async def work() -> int:
+        await asyncio.sleep(30)
+        return await asyncio.to_thread(int, "7")
+
+    with in_memory(cluster), cluster, mock.patch("asyncio.sleep") as sleep:
+        assert work.enqueue().result(30) == 7
+    assert sleep.call_args_list == [mock.call(30)]
+
+
+def test_an_exit_leaves_the_loop_if_its_signal_arrives_as_a_call_ends():
+    async def main():
+        runner = CoroutineRunner()
+        runner.use_running()
+        running = runner.start(partial(asyncio.sleep, 0), lambda cancel: None)
+        running.ended.add_done_callback(lambda _: sys.exit(3))  # as a handler of SIGTERM would
+        while not running.ended.done():
+            await asyncio.sleep(0)
+
+    with pytest.raises(SystemExit, match="3"):
+        asyncio.run(main())
