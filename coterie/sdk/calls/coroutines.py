@@ -17,6 +17,7 @@ import weakref
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from concurrent.futures import CancelledError, Future, InvalidStateError
 from functools import partial
+from operator import attrgetter
 from typing import Any, Final, TypeVar, cast
 
 from coterie.actors.errors import describe
@@ -38,6 +39,10 @@ _WITNESS: Final = contextvars.ContextVar["asyncio.Task[None] | None"]("coterie_w
 class _Wrapped(Coroutine[object, object, T]):
     """Passes each step on to another coroutine."""
 
+    # These add no frame, in which a signal's handler could end the task without the coroutine's cleanup.
+    send: Any = property(attrgetter("_inner.send"))
+    throw: Any = property(attrgetter("_inner.throw"))
+
     def __init__(self, inner: Coroutine[object, object, T]) -> None:
         self._inner = inner
 
@@ -47,17 +52,8 @@ class _Wrapped(Coroutine[object, object, T]):
     def __await__(self) -> Generator[object, object, T]:
         return self._inner.__await__()
 
-    def send(self, value: object) -> object:
-        return self._step(self._inner.send, value)
-
-    def throw(self, *error: object) -> object:
-        return self._step(self._inner.throw, *error)
-
     def close(self) -> None:
         self._inner.close()
-
-    def _step(self, step: Callable[..., object], *args: object) -> object:
-        return step(*args)
 
 
 class _Contained(_Wrapped[object]):
@@ -65,6 +61,12 @@ class _Contained(_Wrapped[object]):
 
     asyncio raises a SystemExit or KeyboardInterrupt of a task out of the loop, which ends the server. So they become ordinary errors.
     """
+
+    def send(self, value: object) -> object:
+        return self._step(self._inner.send, value)
+
+    def throw(self, *error: object) -> object:
+        return self._step(self._inner.throw, *error)
 
     def _step(self, step: Callable[..., object], *args: object) -> object:
         try:

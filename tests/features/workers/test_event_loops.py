@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
+import inspect
 import sys
 import threading
 from functools import partial
@@ -13,7 +14,7 @@ from unittest import mock
 import django.conf  # noqa: F401 - with Django, a second coroutine surrounds that of the function
 import pytest
 
-from coterie import Cluster
+from coterie import Cluster, TaskFailed
 from coterie.sdk.calls.coroutines import CoroutineRunner, Running
 from coterie.testing import in_memory
 from tests.support.waiting import eventually
@@ -93,3 +94,30 @@ def test_an_exit_leaves_the_loop_if_its_signal_arrives_as_a_call_ends():
 
     with pytest.raises(SystemExit, match="3"):
         asyncio.run(main())
+
+
+def test_a_function_cleans_up_on_its_loop_if_an_exit_arrives_in_one_of_its_steps():
+    cluster, cleaned = Cluster(node_id="n1"), []
+
+    @cluster.task(retries=0)
+    async def work() -> None:
+        task, steps = asyncio.current_task(), []
+
+        def signal_arrives(frame, event, _):
+            """Exit at the first place of the next step where Python would run a signal's handler."""
+            if asyncio.current_task() is not task:
+                steps.append("between")
+            elif steps and event == "call" and not frame.f_code.co_flags & (inspect.CO_COROUTINE | inspect.CO_GENERATOR):
+                sys.exit(3)
+
+        try:
+            sys.setprofile(signal_arrives)
+            await asyncio.sleep(0)
+            (lambda: None)()
+        finally:
+            await asyncio.sleep(0)
+            cleaned.append(asyncio.current_task() is task)
+
+    with in_memory(cluster), cluster, pytest.raises(TaskFailed, match="SystemExit"):
+        work.enqueue().result(30)
+    assert cleaned == [True]
