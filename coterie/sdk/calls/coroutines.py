@@ -39,7 +39,7 @@ _WITNESS: Final = contextvars.ContextVar["asyncio.Task[None] | None"]("coterie_w
 class _Wrapped(Coroutine[object, object, T]):
     """Passes each step on to another coroutine."""
 
-    # These add no frame, in which a signal's handler could end the task without the coroutine's cleanup.
+    # Methods would add a frame. A signal's handler could raise there, and end the task without the coroutine's cleanup.
     send: Any = property(attrgetter("_inner.send"))
     throw: Any = property(attrgetter("_inner.throw"))
 
@@ -158,7 +158,7 @@ class Running:
 
 
 def _begun(coroutine: Coroutine[object, object, None]) -> Coroutine[object, object, None]:
-    """Run a coroutine up to its first line, which must be `await _pause()`.
+    """Run the first line of a coroutine, which must be `await _pause()`.
 
     A loop may end before the first step of a task, and Python warns about a coroutine that has never begun.
     """

@@ -625,6 +625,8 @@ def test_async_functions_run_after_the_application_has_ended_its_event_loop(clos
 
 @pytest.mark.parametrize("closed", [True, False])
 def test_a_record_is_handled_again_if_the_event_loop_ends_during_the_call(closed: bool, caplog: pytest.LogCaptureFixture) -> None:
+    gc.collect()  # asyncio may log about the garbage of earlier tests
+    caplog.clear()
     cluster, loops = Cluster(node_id="n1", repl_retry=0.05), list[asyncio.AbstractEventLoop]()
 
     @cluster.on("t")

@@ -36,6 +36,8 @@ class Loop(asyncio.SelectorEventLoop):
 @pytest.mark.parametrize("passes", [0, 1])  # The first pass of the loop creates the call's asyncio task, and the second would begin it.
 @pytest.mark.parametrize("kind", ["topic", "task"])
 def test_a_call_whose_event_loop_ends_before_its_first_step_runs_once_without_a_warning(kind, passes, afterwards, recwarn, caplog):
+    gc.collect()  # asyncio may log about the garbage of earlier tests
+    caplog.clear()
     loops = run_until_repeated(kind, passes, afterwards)
     gc.collect()
     assert loops == ["another"]
@@ -44,7 +46,7 @@ def test_a_call_whose_event_loop_ends_before_its_first_step_runs_once_without_a_
 
 
 def run_until_repeated(kind, passes, afterwards):
-    """Return the loop of each call. No object of the cluster outlives this function."""
+    """Return the loop of each call. The cluster is local, so that the caller can collect it."""
     cluster, loops = Cluster(node_id="n1", repl_retry=0.05), []
 
     async def work(data: bytes) -> None:
@@ -55,31 +57,39 @@ def run_until_repeated(kind, passes, afterwards):
     def main():
         cluster.start()
         registered.enqueue(b"x") if kind == "task" else cluster.publish("t", b"x")
-        assert loop.has_call.wait(30)
+        loop.has_call.wait(30)
         loop.call_soon(loop.stop) if passes else loop.stop()
 
     with in_memory(cluster), contextlib.closing(Loop()) as loop:
         loop.call_soon(main)
         loop.run_forever()
+        assert loop.has_call.is_set()
         if afterwards == "closed":
             loop.close()
         with cluster:
             eventually(lambda: loops)
             if afterwards == "resumed":
-                loop.run_until_complete(asyncio.sleep(0.01))
+                loop.run_until_complete(asyncio.sleep(0))  # its first pass runs what was left
     return loops
 
 
 def test_an_async_task_runs_in_an_asyncio_task_while_a_test_patches_sleep():
-    cluster = Cluster(node_id="n1")
+    cluster, sleep, real_sleep, thread = Cluster(node_id="n1"), mock.AsyncMock(), asyncio.sleep, threading.current_thread()
+
+    def sleep_in_this_thread(*args, **options):  # servers of other tests may run in other threads
+        return (sleep if threading.current_thread() is thread else real_sleep)(*args, **options)
 
     @cluster.task(retries=0)
     async def work() -> int:
         await asyncio.sleep(30)
         return await asyncio.to_thread(int, "7")
 
-    with in_memory(cluster), cluster, mock.patch("asyncio.sleep") as sleep:
-        assert work.enqueue().result(30) == 7
+    async def main():
+        with cluster:
+            return await asyncio.to_thread(work.enqueue().result, 30)
+
+    with in_memory(cluster), mock.patch("asyncio.sleep", sleep_in_this_thread):
+        assert asyncio.run(main()) == 7
     assert sleep.call_args_list == [mock.call(30)]
 
 
