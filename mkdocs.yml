@@ -114,9 +114,8 @@ nav:
           - Following rows and states: reference/following.md
           - Asks and steps in detail: reference/ask-details.md
           - Failed messages of actors: reference/failed-messages.md
-          - Strict classes: reference/strict.md
+          - Replays and paths: reference/replays.md
           - Sleeps and signals in detail: reference/waits.md
-          - Classes without strict: reference/without-strict.md
           - Rows in a database: reference/rows-in-a-database.md
           - The supervisor in detail: reference/supervisor-details.md
           - Topics in detail: reference/topic-details.md

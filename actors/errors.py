@@ -10,7 +10,7 @@ import pykka
 
 from coterie.transport.interruptions import raise_if_interrupted
 
-MAX_ERROR_TEXT: Final = 1000  # characters of an exception that are stored or sent
+MAX_ERROR_TEXT: Final = 1000  # At most this many characters of an exception are stored or sent.
 
 
 class CoterieError(Exception):
@@ -111,7 +111,7 @@ class Overloaded(CoterieError):
     """
 
 
-class NoQuorumOrOverloaded(NoQuorum, Overloaded):  # earlier versions, HTTP and gRPC see only the first base
+class NoQuorumOrOverloaded(NoQuorum, Overloaded):  # HTTP and gRPC report only the first base.
     """The time ended before the node could tell a lost quorum from a busy cluster.
 
     The request was not carried out.
@@ -128,7 +128,7 @@ def late_error(text: str, *, has_quorum: bool = True, is_sure: bool, reason: str
         has_quorum: Whether the node has believed in a quorum during the wait.
         is_sure: Whether that quorum is known to have lived after the request began.
     """
-    text = text.replace(_MAY_BE_LOST, "")  # it may come from one attempt of a longer request
+    text = text.replace(_MAY_BE_LOST, "")  # The remark about a lost quorum may come from just one attempt of a longer request.
     if not has_quorum:
         return NoQuorum(text, reason=reason)
     return Overloaded(text, reason=reason) if is_sure else NoQuorumOrOverloaded(text + _MAY_BE_LOST, reason=reason)
@@ -140,9 +140,10 @@ def late_error_after(cause: BaseException | None, text: str) -> NoQuorum | Overl
     return late_error(text, has_quorum=is_busy, is_sure=not isinstance(cause, NoQuorum))
 
 
-IF_BUSY = "the cluster is busy or its disks are slow, so send less or allow more time"  # ends the text of such an `Overloaded`
-UNFIT = "unfit"  # the reason of an error from a node that can't apply the log
-RESERVE_SPENT = "reserve_spent"  # the reason of a `DiskFull` once less than half of the reserve is left
+# This advice ends the text of an `Overloaded` error for a late request.
+IF_BUSY = "the cluster is busy or its disks are slow, so send less or allow more time"
+UNFIT = "unfit"  # An error has this reason if it comes from a node that can't apply the log.
+RESERVE_SPENT = "reserve_spent"  # A `DiskFull` has this reason once less than half of the reserve is left.
 
 
 class DiskFull(CoterieError):
@@ -398,9 +399,10 @@ def describe(error: BaseException) -> str:
     """
     try:
         text = f"{type(error).__name__}: {error}"
-        if isinstance(error, BaseExceptionGroup):  # its own text only counts the causes
+        if isinstance(error, BaseExceptionGroup):  # A group's own text only counts its causes.
             text += ": " + "; ".join(map(describe, error.exceptions[:10]))
-    except Exception as failure:  # noqa: BLE001 - the `__str__` of an exception of the application
+    except Exception as failure:  # noqa: BLE001
+        # The application's exception may raise anything in its `__str__`.
         raise_if_interrupted(failure)
         text = f"{type(error).__name__}: (no text, because its __str__ raises an error)"
     if len(text) > MAX_ERROR_TEXT:

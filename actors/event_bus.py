@@ -38,13 +38,13 @@ from coterie.actors.runtime import Actor, Crash
 from coterie.actors.runtime.durations import Duration
 from coterie.proto.dead_letter import MAILBOX
 
-MISSED: Final = "missed by slow listeners"  # the name of this counter in the status and the metrics
-MOST_PAST: Final = 100  # events to remember, and as many dead letters
-MAX_BYTES: Final = 64 << 20  # of the events that wait for one listener
-EVENT_BYTES: Final = 200  # memory that an event takes besides its texts
-INBOX_CHECK_INTERVAL: Final = 0.2  # seconds between checks for free space in the inbox of a slow listener
+MISSED: Final = "missed by slow listeners"  # The counter of missed events has this name in the status and the metrics.
+MOST_PAST: Final = 100  # The bus remembers this many events, and as many dead letters.
+MAX_BYTES: Final = 64 << 20  # The events that wait for one listener may take this many bytes.
+EVENT_BYTES: Final = 200  # An event takes this many bytes of memory besides its texts.
+INBOX_CHECK_INTERVAL: Final = 0.2  # The bus checks a slow listener's inbox for free space at this interval, in seconds.
 
-State = Sequence[Event]  # the current state, as events marked `current`
+State = Sequence[Event]  # A `State` describes the current state as events that are marked `current`.
 
 
 @attrs.define(frozen=True)
@@ -127,7 +127,7 @@ class EventBacklog:
     def __init__(self, capacity: int, replay: bool, state: State = ()) -> None:
         self.missed = self._size = 0
         self._capacity, self._replay = capacity, replay
-        self._state = collections.deque(state)  # returned before the waiting events
+        self._state = collections.deque(state)  # The listener gets these events before the waiting ones.
         self._events: collections.deque[Event | _Gap] = collections.deque()
 
     def __len__(self) -> int:
@@ -249,12 +249,13 @@ class _ActorListener:
 
     def __init__(self, ref: Any, capacity: int, replay: bool, state: State) -> None:
         self.ref, self._capacity = ref, capacity
-        self.backlog = EventBacklog(0, replay, state)  # for the current state, and for the number of missed events
-        self._sent: collections.deque[int] = collections.deque()  # the bytes of each event that may still be in the inbox
+        self.backlog = EventBacklog(0, replay, state)  # The backlog holds only the current state and the number of missed events.
+        # Each item is the size in bytes of an event that may still be in the inbox.
+        self._sent: collections.deque[int] = collections.deque()
         self._sent_bytes = 0
 
     def offer(self, event: Event, state: State) -> None:
-        if len(self.backlog) or not self._has_room():  # until the actor knows of the gap, new events are added to it
+        if len(self.backlog) or not self._has_room():  # Until the actor knows of the gap, new events are added to that gap.
             self.backlog.put(event, state)
         else:
             self._tell(event)
@@ -274,7 +275,7 @@ class _ActorListener:
     def _tell(self, event: Event) -> None:
         self._sent.append(_size(event))
         self._sent_bytes += self._sent[-1]
-        with contextlib.suppress(pykka.ActorDeadError):  # the actor has just stopped
+        with contextlib.suppress(pykka.ActorDeadError):  # The listening actor may have just stopped.
             self.ref.tell(event)
 
 
@@ -293,11 +294,11 @@ class EventBus(Actor[EventBusMessage]):
         self._opened = 0
         self._actors: list[_ActorListener] = []
         self._state = CurrentState()
-        # Events with their numbers. Letters are apart, so that a flood of them pushes no election out.
+        # These deques hold past events with their numbers. Dead letters have their own, so that a flood of them pushes out no election.
         self._past: collections.deque[tuple[int, Event]] = collections.deque(maxlen=MOST_PAST)
         self._past_letters: collections.deque[tuple[int, Event]] = collections.deque(maxlen=MOST_PAST)
         self._emitted = 0
-        self._missed = 0  # events missed by listeners that no longer exist
+        self._missed = 0  # This counts the events that former listeners have missed.
 
     def on_receive(self, message: EventBusMessage) -> Any:
         if isinstance(message, Emit):
@@ -338,7 +339,8 @@ class EventBus(Actor[EventBusMessage]):
 
     def _remember(self, event: Event) -> None:
         if isinstance(event, DeadLettered) and event.topic.startswith(MAILBOX):
-            event = attrs.evolve(event, reason="see `coterie dead-letters`")  # it may quote a key, and no erasure reaches the timeline
+            # The original reason may quote a key, and no erasure reaches the timeline.
+            event = attrs.evolve(event, reason="see `coterie dead-letters`")
         self._emitted += 1
         past = self._past_letters if isinstance(event, DeadLettered) else self._past
         past.append((self._emitted, event))

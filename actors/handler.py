@@ -35,7 +35,6 @@ from coterie.actors.handler_messages import (
     SnapshotCommands,
 )
 from coterie.actors.host_process.annotations import written_signature
-from coterie.actors.host_process.overrides import calls_inherited, locks_taken, needs_no_arguments
 from coterie.actors.messages import DeadLetter, Each, StartAt
 from coterie.actors.orm.databases import FreshConnections
 from coterie.actors.pending_publishes import Outcome, TellCollector
@@ -57,11 +56,10 @@ METHODS: Final = (
     "handle_restore",
     "applied_index",
 )
-MAX_BATCH_TIME: Final = 0.05  # seconds after which a batch ends early, so that the handler actor can process other messages
-FINISH_PAUSE: Final = 0.05  # seconds before a stopping handler returns the records that it gets
-TOLD_PATIENCE: Final = 0.1  # seconds for which a handler waits for its tells, before it turns to its other messages
+MAX_BATCH_TIME: Final = 0.05  # A batch ends early after this many seconds, so that the handler actor can process other messages.
+FINISH_PAUSE: Final = 0.05  # A stopping handler waits this many seconds before it returns the records that it gets.
+TOLD_PATIENCE: Final = 0.1  # A handler waits this many seconds for its tells, before it turns to its other messages.
 _UNTRACED: Final = contextlib.nullcontext()
-_warned_of_helper: Final[weakref.WeakSet[type]] = weakref.WeakSet()
 _warned_of_flush: Final[weakref.WeakSet[type]] = weakref.WeakSet()
 
 
@@ -103,7 +101,7 @@ class HandlerActor(Actor[Any]):
             topics don't wait for this handler.
         flush_after_batch: Whether the actor calls the handler's own `flush()` after each batch of messages. None: it does, and warns once.
         on_receive_forwards: Whether the handler's own `on_receive` also gets the node's messages, and passes them to the inherited one.
-            None: it does if it seems to call that method.
+            A class that overrides `on_receive` must set this. Overriding `on_message` is simpler.
     """
 
     concern = "handler"
@@ -115,7 +113,7 @@ class HandlerActor(Actor[Any]):
     flush_after_batch: bool | None = None
     on_receive_forwards: bool | None = None
 
-    if TYPE_CHECKING:  # a subclass may use these names for values of any type
+    if TYPE_CHECKING:  # A subclass may use these names for values of any type.
         log: Any
         node: Any
         ref: Any
@@ -125,6 +123,12 @@ class HandlerActor(Actor[Any]):
     def __init__(self) -> None:
         super().__init__()
         _refuse_coroutines(self)
+        if self.on_receive_forwards is None and self.__overrides("on_receive"):
+            raise InvalidRequest(
+                f"{type(self).__name__} overrides on_receive, so coterie can't tell whether that method should get the node's messages; "
+                "rename it to on_message, or set on_receive_forwards in the class: False if it gets only your messages, "
+                "or True if it passes the others to super().on_receive"
+            )
         # Names with two underscores can't collide with private names of subclasses.
         self.__wants_record = _takes(self.handle_sync, "record", after=2)
         self.__wants_letter_record = _takes(self.handle_dead_letter, "record", after=1)
@@ -132,18 +136,15 @@ class HandlerActor(Actor[Any]):
         self.command_support = CommandSupport(
             *map(self.__overrides, ("handle_apply", "handle_snapshot", "handle_restore", "applied_index"))
         )
-        self.__applied: dict[str, int] = {}  # {node id: the last command of this node that the handler has applied since it started}
+        # This maps a node's id to that node's last command that the handler has applied since it started.
+        self.__applied: dict[str, int] = {}
         self.__finishes = False
         self.__told = TellCollector()
-        # {(node, topic): (first seq, result)} of batches that have run, but whose tells were not confirmed in time.
+        # This maps (node, topic) to the (first seq, result) of a batch that has run, but whose tells were not confirmed in time.
         self.__withheld: dict[tuple[str, str], tuple[int, Delivered]] = {}
-        # An `on_receive` that calls ours may surround the node's calls, for example with a lock. Other overrides never see them.
-        self.__guess: bool | None = None  # made at the node's first call, unless `on_receive_forwards` is set
-        # The errors of an override that expects only its own messages, as in `message["command"]`.
-        self.__refusals: tuple[type[Exception], ...] = (AttributeError, LookupError, TypeError)
-        self.__dispatched = False  # whether the current message has reached our `on_receive`
-        self.__result: object = None  # what our `on_receive` has returned for the node's current call
-        self.__returned_at_once = 0  # batches that a stopping handler returns without another pause
+        self.__dispatched = False  # This is true once the current message has reached our `on_receive`.
+        self.__result: object = None  # Our `on_receive` has returned this value for the node's current call.
+        self.__returned_at_once = 0  # A stopping handler returns this many more batches without another pause.
         self.__methods: dict[type, Callable[[Any], Any]] = {
             BeginRecords: lambda _: True,
             Deliver: self.__deliver,
@@ -253,12 +254,12 @@ class HandlerActor(Actor[Any]):
         return concern if isinstance(concern, str) else HandlerActor.concern
 
     def _actor_registry_entry(self) -> pykka.ActorRef[Any]:
-        runs_function = "handler_function" in vars(self)  # coterie has started it for a topic function
+        runs_function = "handler_function" in vars(self)  # Such an actor was started by coterie for a topic function.
         return InternalEntry(self) if runs_function or isinstance(self, ObjectHandler) else self._actor_ref
 
     def _actor_flush(self) -> None:
         if self.flush_after_batch is None:
-            if not (self.__overrides("flush") and needs_no_arguments(self.flush)):
+            if not (self.__overrides("flush") and _needs_no_arguments(self.flush)):
                 return
             if type(self) not in _warned_of_flush:
                 _warned_of_flush.add(type(self))
@@ -274,45 +275,18 @@ class HandlerActor(Actor[Any]):
     def _actor_receiver(self) -> Callable[[object], object]:
         return self.__route
 
-    def __passes_on(self) -> bool:
-        if self.on_receive_forwards is not None:
-            return self.on_receive_forwards
-        if self.__guess is None:
-            self.__guess = calls_inherited(type(self), HandlerActor, "on_receive") or self.__guess_from_helpers()
-        return self.__guess
-
-    def __guess_from_helpers(self) -> bool:
-        kind = type(self)
-        if not calls_inherited(kind, HandlerActor, "on_receive", through_helpers=True):
-            return False
-        # 0.5.0 gave such an override no call of the node. So it may raise anything, or hold a lock that the methods take too.
-        self.__refusals = (Exception,)
-        forwards = locks_taken(kind, HandlerActor, "on_receive").isdisjoint(locks_taken(kind, HandlerActor, *METHODS))
-        if kind not in _warned_of_helper:
-            _warned_of_helper.add(kind)
-            self._actor_log.warning(
-                "%s.on_receive seems to forward through a helper, and coterie assumes on_receive_forwards = %s; "
-                "set it in the class: True if on_receive should surround the node's calls, or False if it should get only your messages",
-                kind.__name__,
-                forwards,
-            )
-        return forwards
-
     def __route(self, message: object) -> object:
         """Handle a call of the node, whatever an override of `on_receive` does."""
         if message.__class__ not in self.__methods:
             return self.on_receive(message)
-        if self.__passes_on():
+        if self.on_receive_forwards:
             self.__dispatched = False
             try:
                 answer = self.on_receive(message)
                 if self.__result is not None and not isinstance(answer, type(self.__result)):
-                    return self.__result  # the override has dropped it, and the node would repeat the call forever
+                    return self.__result  # The override has dropped the result, and the node would repeat the call forever.
                 if self.__dispatched or isinstance(answer, Delivered):
                     return answer
-            except self.__refusals:
-                if self.__dispatched:
-                    raise
             finally:
                 self.__result = None
         return self.__dispatch(message)
@@ -327,7 +301,8 @@ class HandlerActor(Actor[Any]):
 
     def __dispatch(self, message: object) -> object:
         try:
-            with FreshConnections():  # once for a batch of records, which ends at the first error
+            # One check of the connections serves a whole batch of records, since the batch ends at the first error.
+            with FreshConnections():
                 return self.__methods.get(message.__class__, self.on_message)(message)
         except Exception:
             raise
@@ -359,7 +334,7 @@ class HandlerActor(Actor[Any]):
         outcome = self.__told.wait(TOLD_PATIENCE)
         if outcome is Outcome.LOST:
             self.__withheld.clear()
-            time.sleep(FINISH_PAUSE)  # the records come again at once
+            time.sleep(FINISH_PAUSE)  # Without a pause, the records would come again at once.
         return outcome is Outcome.SETTLED
 
     def __handle_batches(self, message: Deliver) -> Delivered:
@@ -369,8 +344,8 @@ class HandlerActor(Actor[Any]):
             if self.__returned_at_once:
                 self.__returned_at_once -= 1
             else:
-                time.sleep(FINISH_PAUSE)  # the node sends the records again at once, until it stops using this handler
-                waiting: Any = self.actor_inbox  # with the records of other topics
+                time.sleep(FINISH_PAUSE)  # The node sends the records again at once, until it stops using this handler.
+                waiting: Any = self.actor_inbox  # The inbox holds the records of other topics.
                 self.__returned_at_once = waiting.qsize()
             return Delivered(0)
         try:
@@ -388,7 +363,8 @@ class HandlerActor(Actor[Any]):
                     done += 1
                     if self.__finishes or time.monotonic() >= until:
                         return Delivered(done)
-        except BaseException as error:  # noqa: BLE001 - this is application code; the sender logs the error and retries
+        except BaseException as error:  # noqa: BLE001
+            # Application code may raise anything. The sender logs the error and retries.
             return Delivered(done, error)
         return Delivered(done)
 
@@ -443,7 +419,8 @@ class HandlerActor(Actor[Any]):
                 with _call_span("handle_apply", message.node, op, message.trace, index):
                     answer = self.handle_apply(index, op, data)
                 outcomes.append((True, b"" if answer is None else _to_bytes("handle_apply", op, answer)))
-            except BaseException as error:  # noqa: BLE001 - application code; the exception is the command's outcome
+            except BaseException as error:  # noqa: BLE001
+                # Application code may raise anything. The exception is the command's outcome.
                 text = str(error)[:MAX_ERROR_TEXT] if isinstance(error, HandlerFailed) else f"handle_apply({op!r}) raised {describe(error)}"
                 outcomes.append((False, text.encode(errors="replace")))
             if time.monotonic() >= until:
@@ -478,7 +455,7 @@ class ObjectHandler(HandlerActor):
         for name in ("handler_name", "each", "start_at", "handler_topics", "handler_function"):
             if hasattr(target, name):
                 setattr(self, name, getattr(target, name))
-        if self.each == "process" and not self.handler_name:  # otherwise all objects would get the name of this class
+        if self.each == "process" and not self.handler_name:  # Without this name, all objects would get the name of this wrapper class.
             self.handler_name = f"{type(target).__module__}.{type(target).__qualname__}"
         super().__init__()
 
@@ -487,6 +464,19 @@ def _takes(method: Callable[..., Any], name: str, after: int) -> bool:
     """Return whether a method takes `name` after its `after` positional arguments."""
     parameters = written_signature(method).parameters
     return name in parameters and (parameters[name].kind is inspect.Parameter.KEYWORD_ONLY or name not in list(parameters)[:after])
+
+
+def _needs_no_arguments(method: object) -> bool:
+    """Return whether `method()` is a valid call."""
+    if not callable(method):
+        return False
+    try:
+        written_signature(method).bind()
+    except TypeError:
+        return False
+    except ValueError:  # Some built-in methods have no signature.
+        pass
+    return True
 
 
 def _refuse_coroutines(handler: HandlerActor) -> None:

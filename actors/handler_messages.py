@@ -17,7 +17,8 @@ ALL_TOPICS: Final = "*"
 REQUEUED: Final = dead_letter.REQUEUED
 FOR_HANDLER: Final = dead_letter.FOR_HANDLER
 LOST_RECORD: Final = dead_letter.LOST_RECORD
-OF_PROCESS: Final = "\0"  # separates the name of a per-process handler from its process, if several processes share the node
+# This character separates the name of a per-process handler from its process, if several processes share the node.
+OF_PROCESS: Final = "\0"
 
 
 @attrs.define(eq=False)
@@ -50,7 +51,7 @@ class Deliver:
         node: The node that sends this message.
         trace: The span context in which the node applied the log entry. None without tracing.
         letters: Only for the dead-letter topic: each record as a DeadLetter, or None for a record that is not a dead letter.
-        later: (records, index, time) of the following batches. Processes with an older version ignore them, and get them again.
+        later: (records, index, time) of the following batches.
         token: For a function with `each="cluster"`: the token with which the process must hold the function's lock.
     """
 

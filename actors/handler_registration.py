@@ -16,7 +16,7 @@ from coterie.actors.handler_messages import (
 from coterie.actors.messages import RegisterHandler
 from coterie.actors.runtime import Ref
 
-MAX_FUNCTION: Final = 255  # characters of `RegisterHandler.function`
+MAX_FUNCTION: Final = 255  # `RegisterHandler.function` has at most this many characters.
 
 
 def start_handlers(applications: Any) -> Iterator[tuple[Any, bool]]:
@@ -69,17 +69,10 @@ def complete(registration: RegisterHandler) -> RegisterHandler:
         remedy = f"use {' or '.join(map(repr, valid)) if valid else 'a string'}"
         if field == "each" and value == "cluster":
             remedy += '; only a function with @cluster.on(topic, each="cluster") runs once in the cluster'
-        if (
-            given is not None
-            or not isinstance(ref.actor, HandlerActor)
-            or (field != "name" and (values["name"] or values["each"] == "process"))
-        ):
-            raise InvalidRequest(f"{field}={value!r}: {remedy}")
-        # A main handler may be older than these attributes, and use their names for something else.
-        values[field] = getattr(HandlerActor, attribute)
-        ref.actor._actor_log.warning("ignored the handler's attribute %s=%.80r; if it is meant for coterie, %s", attribute, value, remedy)
+        raise InvalidRequest(f"{field if given is not None else attribute}={value!r:.80}: {remedy}")
     if values["each"] == "process" and not values["name"]:
-        values["name"] = f"{ref.actor_class.__module__}.{ref.actor_class.__qualname__}"  # the main handler is one for each node
+        # A per-process handler needs a name, because each node has only one main handler.
+        values["name"] = f"{ref.actor_class.__module__}.{ref.actor_class.__qualname__}"
     if values["topics"] != ALL_TOPICS and not values["name"]:
         raise InvalidRequest(f"topics={values['topics']!r}: the main handler gets all topics; give this handler a name")
     if registration.name is None and values["name"] and (unused := _only_for_main(ref.actor)):

@@ -31,15 +31,15 @@ from coterie.actors.messages import Publish, PublishMany, Request
 from coterie.actors.runtime import LightFuture, Ref, clock
 from coterie.transport.logs import Log
 
-TIMEOUT: Final = 600.0  # seconds for one attempt. It is long, because later publishes could overtake one that expires
-RETRY_PAUSE: Final = 0.2  # seconds
-# A handler's further publishes wait here, so that no full queue refuses some and takes later ones.
-MAX_SENT: Final = 16_384  # records
+TIMEOUT: Final = 600.0  # One attempt may take this many seconds. The time is long, because later publishes could overtake one that expires.
+RETRY_PAUSE: Final = 0.2  # Failed publishes are retried after this many seconds.
+# Beyond these limits, a handler's publishes wait here, so that no full queue refuses some and takes later ones.
+MAX_SENT: Final = 16_384  # At most this many records are sent and not yet answered.
 MAX_SENT_BYTES: Final = 32 << 20
 _LOG: Final = Log("coterie.handler")
 _PERMANENT: Final = (InvalidRequest, PayloadTooLarge, AccessDenied, VersionMismatch)
 
-# The collector of the handler whose code runs. Pass it on to any new context in which that code continues.
+# This variable holds the collector of the running handler. Pass it on to any new context in which the handler's code continues.
 current: Final[ContextVar[TellCollector | None]] = ContextVar("coterie_told", default=None)
 
 
@@ -56,9 +56,9 @@ class Node(Protocol):
 
 
 class Outcome(enum.Enum):
-    SETTLED = enum.auto()  # a quorum has each publish, or it is refused for good and reported
-    WAITING = enum.auto()  # call `wait` again
-    LOST = enum.auto()  # a node has stopped for good, so the records must be handled again
+    SETTLED = enum.auto()  # Each publish has reached a quorum, or was refused for good and reported.
+    WAITING = enum.auto()  # The caller must call `wait` again.
+    LOST = enum.auto()  # A node has stopped for good, so the records must be handled again.
 
 
 Report = Callable[[object, BaseException], None]
@@ -80,17 +80,17 @@ class TellCollector:
     """
 
     def __init__(self) -> None:
-        self._lock = threading.RLock()  # a report is logged under it, and a log handler may publish
-        self._token: Token[TellCollector | None] | None = None  # set inside the `with` block
+        self._lock = threading.RLock()  # The lock is reentrant, because a report is logged under it, and a log handler may publish.
+        self._token: Token[TellCollector | None] | None = None  # The token is set inside the `with` block.
         self._forks = forks.count
-        self._prefix = ""  # made at the first publish, since `urandom` releases the interpreter
+        self._prefix = ""  # The prefix is made only at the first publish, since `urandom` releases the interpreter lock.
         self._count = 0
         self._sent: deque[tuple[_Pending, LightFuture[object]]] = deque()
         self._sent_records = 0
         self._sent_bytes = 0
-        self._failed: list[_Pending] = []  # older than all of `_sent`. They go again when that is empty
-        self._unsent: deque[_Pending] = deque()  # newer than all others
-        self._in_doubt = False  # the log may have one of `_failed`
+        self._failed: list[_Pending] = []  # These publishes are older than all in `_sent`. They are retried once `_sent` is empty.
+        self._unsent: deque[_Pending] = deque()  # These publishes are newer than all others.
+        self._in_doubt = False  # This is true if the log may have one of the publishes in `_failed`.
         self._retry_at = 0.0
 
     @property
@@ -126,7 +126,7 @@ class TellCollector:
             self._prefix = self._prefix or os.urandom(12).hex()
             message.told = f"{self._prefix}{self._count:x}"
             message.timeout = TIMEOUT
-            if message.acks in ("leader", "all"):  # the first could lose the record, and the second would wait for this handler
+            if message.acks in ("leader", "all"):  # "leader" could lose the record, and "all" would wait for this handler.
                 message.acks = "quorum"
             records = message.data if isinstance(message, PublishMany) else (message.data,)
             self._unsent.append(_Pending(node, message, report, len(records), sum(map(len, records))))
@@ -150,7 +150,7 @@ class TellCollector:
                     return Outcome.LOST
             if (left := until - time.monotonic()) <= 0:
                 return Outcome.WAITING
-            with contextlib.suppress(Exception):  # `_advance` looks at the error
+            with contextlib.suppress(Exception):  # `_advance` handles the error.
                 answer.get(timeout=min(left, RETRY_PAUSE))
 
     def _advance(self) -> None:
@@ -181,7 +181,7 @@ class TellCollector:
     def _may_send(self, node: Node) -> bool:
         if not self._sent:
             return time.monotonic() >= self._retry_at
-        if self._failed or node.restarts_until() > clock.now():  # a node that stops may still refuse the earlier ones
+        if self._failed or node.restarts_until() > clock.now():  # A node that stops may still refuse the earlier publishes.
             return False
         return self._sent_records < MAX_SENT and self._sent_bytes < MAX_SENT_BYTES
 
@@ -196,7 +196,7 @@ class _Delegate:
     """The collector that an actor's thread will have at the end of its inbox."""
 
     def __init__(self) -> None:
-        self.lock = threading.Lock()  # several handlers may serve one actor
+        self.lock = threading.Lock()  # Several handlers may serve one actor.
         self.told: TellCollector | None = None
 
 
@@ -214,9 +214,9 @@ def delegated_to(actor: pykka.ActorRef[Any]) -> Iterator[None]:
     with delegate.lock:
         if delegate.told is not told and actor.is_alive():
             delegate.told = told
-            question = ProxyGetAttr(("actor_urn",))  # pykka answers it without the application's code
+            question = ProxyGetAttr(("actor_urn",))  # pykka answers this question without running the application's code.
             answer = LightFuture[str]()
-            answer.on_done(partial(current.set, told))  # runs in the actor's thread
+            answer.on_done(partial(current.set, told))  # The callback runs in the actor's thread.
             if isinstance(actor, Ref):
                 actor.ask_for(question, answer)
             else:

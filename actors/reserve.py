@@ -10,7 +10,7 @@ import os
 from pathlib import Path
 from typing import Final
 
-SHARE: Final = 8  # the reserve is at most 1/8 of the file system, and a small state has at most 1/8 of the reserve
+SHARE: Final = 8  # The reserve is at most 1/8 of the file system, and a small state has at most 1/8 of the reserve.
 
 _wanted: dict[Path, int] = {}
 
@@ -51,7 +51,7 @@ def dispensable_limit(directory: Path) -> int | None:
     try:
         reserve = reserve_of(directory)
         return reserve // SHARE if spare(directory) < reserve else None
-    except OSError:  # the directory is gone, which the supervisor reports
+    except OSError:  # The directory is gone, which the supervisor reports.
         return None
 
 

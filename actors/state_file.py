@@ -13,7 +13,7 @@ from typing import IO, Any, Final
 
 from coterie.actors.reserve import require_spare
 
-NAMED: Final = "handler-state-"  # prefix of the files in which a handler's state passes to another process
+NAMED: Final = "handler-state-"  # The files in which a handler's state passes to another process have this prefix.
 
 
 class StateFile(Iterable[bytes]):
@@ -30,7 +30,7 @@ class StateFile(Iterable[bytes]):
     def __init__(self, directory: Path | None, named: bool = False, blocks: Iterable[bytes] = ()) -> None:
         create: Any = partial(tempfile.NamedTemporaryFile, prefix=NAMED, delete=False) if named else tempfile.TemporaryFile
         self._file: IO[bytes] = create(dir=directory)
-        self._path = self._file.name if named else None  # to delete
+        self._path = self._file.name if named else None  # A named file must be deleted later by this path.
         self._directory = directory
         self.blocks = self.size = 0
         self._close_if_dropped()
@@ -48,7 +48,7 @@ class StateFile(Iterable[bytes]):
     def append(self, block: bytes) -> None:
         require_spare(self._directory, self.size, len(block))
         self._file.write(self._LENGTH.pack(len(block)) + block)
-        self._file.flush()  # a full disk must fail the writer, not the reader in its transaction
+        self._file.flush()  # A full disk must fail the writer, not the reader in its transaction.
         self.blocks += 1
         self.size += len(block)
 
@@ -72,7 +72,8 @@ class StateFile(Iterable[bytes]):
     def take_over(cls, path: str, blocks: int, size: int) -> StateFile:
         """Open a file that another process has given away, and unlink it."""
         file = cls.__new__(cls)
-        file._file = Path(path).open("rb")  # noqa: SIM115 - `close` closes it
+        # The file stays open until `close`.
+        file._file = Path(path).open("rb")  # noqa: SIM115
         Path(path).unlink()
         file._path, file.blocks, file.size = None, blocks, size
         file._close_if_dropped()
@@ -80,5 +81,5 @@ class StateFile(Iterable[bytes]):
 
 
 def _close_quietly(file: IO[bytes]) -> None:
-    with contextlib.suppress(OSError):  # nobody needs the bytes that a full disk refuses
+    with contextlib.suppress(OSError):  # Nobody needs the bytes that a full disk refuses.
         file.close()

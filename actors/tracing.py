@@ -29,14 +29,14 @@ from coterie.transport.interruptions import ignoring_errors, raise_if_interrupte
 from coterie.transport.logs import Log
 
 LOG: Final = Log("coterie.tracing")
-COUNT: Final = "messaging.batch.message_count"  # the attribute for the number of records
-MAX_LINKS: Final = 128  # links per span; SDKs drop further links by default
-MAX_WAITING: Final = 10_000  # finished spans that may wait to be ended
-SPAN_BYTES: Final = 2048  # memory that a span takes besides its name and its `op`
-MAX_TEXT: Final = 700  # characters of a context: 55 for traceparent, 512 for tracestate, and some reserve
-EXIT_TIMEOUT: Final = 1.0  # seconds that the process waits for the last spans when it exits
-HEADER_RESERVE: Final = 1024  # bytes; a record gets no context if that could make it larger than `max_payload`
-MAX_HEADERS: Final = 62  # a record with more headers gets no context, since a publish may have 64 headers
+COUNT: Final = "messaging.batch.message_count"  # This span attribute holds the number of records.
+MAX_LINKS: Final = 128  # A span has at most this many links. SDKs drop further links by default.
+MAX_WAITING: Final = 10_000  # At most this many finished spans may wait to be ended.
+SPAN_BYTES: Final = 2048  # A span takes this many bytes of memory besides its name and its `op`.
+MAX_TEXT: Final = 700  # A context has at most this many characters: 55 for traceparent, 512 for tracestate, and some reserve.
+EXIT_TIMEOUT: Final = 1.0  # An exiting process waits this many seconds for the last spans.
+HEADER_RESERVE: Final = 1024  # A record gets no context if this many extra bytes would make it larger than `max_payload`.
+MAX_HEADERS: Final = 62  # A record with more headers than this gets no context, since a publish may have only 64 headers.
 
 _PROPAGATOR: Final = TraceContextTextMapPropagator()
 _NO_PROVIDER: Final = (trace.ProxyTracerProvider, trace.NoOpTracerProvider)
@@ -65,7 +65,8 @@ class Tracing:
             return False
         try:
             provider = trace.get_tracer_provider()
-        except Exception as error:  # noqa: BLE001 - OTEL_PYTHON_TRACER_PROVIDER names an unusable provider; don't retry, since OpenTelemetry logs each attempt
+        except Exception as error:  # noqa: BLE001
+            # OTEL_PYTHON_TRACER_PROVIDER names an unusable provider. We don't retry, since OpenTelemetry logs each attempt.
             raise_if_interrupted(error)
             self._unusable = True
             LOG.warning("tracing is off, because the tracer provider can't be loaded: %r; correct OTEL_PYTHON_TRACER_PROVIDER", error)
@@ -104,7 +105,8 @@ class Tracing:
             links = [*parents, *links]
         try:
             return self._tracer.start_span(name, context, kind, dict(attributes), [Link(link) for link in links][:MAX_LINKS])
-        except Exception as error:  # noqa: BLE001 - application code
+        except Exception as error:  # noqa: BLE001
+            # The tracer is application code, and may raise anything.
             raise_if_interrupted(error)
             self.finished.failed(error)
             return trace.INVALID_SPAN
@@ -139,7 +141,7 @@ class Tracing:
                 yield
         except BaseException as error:
             if (failure := blame(error)) is not None:
-                with ignoring_errors():  # the `__str__` of the error is application code
+                with ignoring_errors():  # The `__str__` of the error is application code.
                     span.record_exception(failure)
             self.finish(span, failure)
             raise
@@ -167,7 +169,7 @@ class _FinishedSpans:
         if not span.is_recording():
             return
         self._queue.put((span, time.time_ns()))
-        if not self._at_exit:  # the provider has already registered its shutdown; `atexit` runs this function before it
+        if not self._at_exit:  # The provider has already registered its shutdown, so `atexit` runs our function before that shutdown.
             self._at_exit = True
             atexit.register(lambda: self.drain(EXIT_TIMEOUT))
 
@@ -197,7 +199,7 @@ TRACING: Final = Tracing()
 
 
 def _after_fork() -> None:
-    TRACING.finished = _FinishedSpans()  # the thread does not survive a fork
+    TRACING.finished = _FinishedSpans()  # The thread that ends the spans does not survive a fork.
 
 
 reset_after_fork(_after_fork)
@@ -313,7 +315,7 @@ class TracedPublisher:
 
     def _with_context(self, message: Publish | PublishMany, trace_headers: dict[str, str]) -> Publish | PublishMany:
         if isinstance(message, PublishMany):
-            first = message.data[0] if isinstance(message.data, list) and message.data else None  # only the first record gets the context
+            first = message.data[0] if isinstance(message.data, list) and message.data else None  # Only the first record gets the context.
             fits = isinstance(first, bytes) and len(first) <= self._max_size
             return attrs.evolve(message, trace=trace_headers) if fits else message
         return with_context(message, trace_headers, self._max_size)

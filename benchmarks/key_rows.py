@@ -71,7 +71,7 @@ def config_of(home: Path) -> Config:
 @contextlib.contextmanager
 def running(home: Path) -> Iterator[Cluster]:
     with Cluster(config_of(home)) as cluster:
-        cluster.register(Journal, name="journal", each="key", finish=True)
+        cluster.register(Journal, name="journal", each="key")
         cluster.actor_named("journal", Journal, key="other").ask(Journal.count)
         yield cluster
     eventually(lambda: not node_of(home), "the end of the node")

@@ -76,6 +76,6 @@ def launch_dbos(url: str) -> Callable[[int], int]:
 
 if __name__ == "__main__":
     with Cluster(**json.loads(sys.argv[1])) as cluster:
-        cluster.register(globals()[sys.argv[2]], name="order", each="key", strict=True, concurrency=THREADS)
+        cluster.register(globals()[sys.argv[2]], name="order", each="key", concurrency=THREADS)
         print("ready", flush=True)
         sys.stdin.read()

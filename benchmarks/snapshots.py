@@ -15,7 +15,7 @@ from pathlib import Path
 from coterie.actors.buffer.contract import BufferWrite, StoredBatch
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.buffer.snapshots import check, dump, restore
-from coterie.actors.disk.lmdb_env import Identity
+from coterie.actors.disk.lmdb_format import Identity
 from coterie.proto.record_batch import encode_batch
 
 

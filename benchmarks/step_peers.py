@@ -1,4 +1,4 @@
-"""Measures an order of three steps with `strict=True`, beside Restate and DBOS.
+"""Measures an order of three steps beside Restate and DBOS.
 
 Run it with `python -m benchmarks.step_peers`. It needs Linux. Each system has one server that syncs every write, and one calling process.
 All systems start together, and take bursts in turn. Each ratio compares two bursts of one round, and has its range in brackets.

@@ -1,6 +1,6 @@
-"""Measures an order of three steps with `strict=True`, beside `finish=True`.
+"""Measures an order of three steps, in threads and in coroutines.
 
-Run it with `python -m benchmarks.steps`. It needs Linux. The classes share one node and one process, and take bursts in turn.
+Run it with `python -m benchmarks.steps`. It needs Linux. The classes share one node and one process.
 Each order is a new key, and its steps do nothing.
 """
 
@@ -53,33 +53,23 @@ def burst(cluster: Cluster, name: str, cls: Any, orders: int, in_flight: int) ->
         reply.get()
 
 
-def spread(figures: dict[str, list[float]]) -> str:
-    """Return the median and the range of the ratio of strict to finish."""
-    ratios = [strict / finish for strict, finish in zip(figures["strict"], figures["finish"], strict=True)]
-    return f"{statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
-
-
-def compare(cluster: Cluster, node: int, cls: Any, options: argparse.Namespace) -> None:
-    names = {rules: f"{cls.__name__}-{rules}" for rules in ("finish", "strict")}
-    rates: dict[str, list[float]] = {rules: [] for rules in names}
-    costs: dict[str, list[float]] = {rules: [] for rules in names}
-    for rules, name in names.items():
-        cluster.register(cls, name=name, each="key", **{rules: True})
-        burst(cluster, name, cls, LONE_ORDERS, options.in_flight)
-    for number in range(options.rounds):
-        for rules in reversed(names) if number % 2 else names:
-            used = processor_time(node)
-            began = time.monotonic()
-            burst(cluster, names[rules], cls, options.orders, options.in_flight)
-            rates[rules].append(options.orders / (time.monotonic() - began))
-            costs[rules].append((processor_time(node) - used) / options.orders * 1000)
-    for rules, name in names.items():
-        before = cluster.status().commit_index
-        burst(cluster, name, cls, LONE_ORDERS, in_flight=1)
-        commits = (cluster.status().commit_index - before) / LONE_ORDERS
-        rate = statistics.median(rates[rules])
-        print(f"{name}: {rate:,.0f} orders/s, {statistics.median(costs[rules]):.2f} ms of CPU, {commits:.2f} commits for a lone order")
-    print(f"{cls.__name__}, strict against finish: rate {spread(rates)}, CPU {spread(costs)}", flush=True)
+def measure(cluster: Cluster, node: int, cls: Any, options: argparse.Namespace) -> None:
+    name = cls.__name__
+    rates = []
+    costs = []
+    cluster.register(cls, name=name, each="key")
+    burst(cluster, name, cls, LONE_ORDERS, options.in_flight)
+    for _ in range(options.rounds):
+        used = processor_time(node)
+        began = time.monotonic()
+        burst(cluster, name, cls, options.orders, options.in_flight)
+        rates.append(options.orders / (time.monotonic() - began))
+        costs.append((processor_time(node) - used) / options.orders * 1000)
+    before = cluster.status().commit_index
+    burst(cluster, name, cls, LONE_ORDERS, in_flight=1)
+    commits = (cluster.status().commit_index - before) / LONE_ORDERS
+    rate = f"{statistics.median(rates):,.0f} orders/s ({min(rates):,.0f} to {max(rates):,.0f})"
+    print(f"{name}: {rate}, {statistics.median(costs):.2f} ms of CPU, {commits:.2f} commits for a lone order", flush=True)
 
 
 def main() -> None:
@@ -90,7 +80,7 @@ def main() -> None:
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as data_dir, connect(data_dir) as cluster:
         for cls in (Order, AsyncOrder):
-            compare(cluster, node_of(Path(data_dir)), cls, options)
+            measure(cluster, node_of(Path(data_dir)), cls, options)
 
 
 if __name__ == "__main__":

@@ -11,7 +11,8 @@ import sys
 import time
 from collections.abc import Callable
 
-from coterie.state.commands import Command, Counted, decode_result, encode
+from coterie.state.codec import decode_result, encode
+from coterie.state.commands import Command, Counted
 from coterie.state.limits import SetLimits
 from coterie.state.state import SharedState
 from coterie.state.tasks.commands import MAX_STEP, AdvanceTasks, ChangeTasks, EndAttempt, Enqueue, Work

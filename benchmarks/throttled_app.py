@@ -63,7 +63,7 @@ class Orders:
         self._cluster.register(Sender, name="named")
 
     def serve_keys(self) -> None:
-        self._cluster.register(Device, name="device", each="key", finish=True)
+        self._cluster.register(Device, name="device", each="key")
 
     def serve_tasks(self) -> None:
         self._cluster.task(name="fetch", concurrency=CONCURRENCY)(fetch)

@@ -67,7 +67,7 @@ class Host:
         self._cluster = cluster
         self._directory = directory
         self._keys = itertools.count()
-        cluster.register(Order, name=NAME, each="key", strict=True)
+        cluster.register(Order, name=NAME, each="key")
 
     def _new_order(self) -> Any:
         return self._cluster.actor_named(NAME, Order, key=next(self._keys)).using(message_id="place")

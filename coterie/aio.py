@@ -39,19 +39,17 @@ from coterie.actors.messages import (
     Requeue,
     Retention,
     SetRetention,
-    StartAt,
     Status,
     Subscribe,
     TransferLeadership,
     Write,
 )
-from coterie.actors.messages.fields import Unfit
+from coterie.actors.messages.requests import RegisterOptions
 from coterie.actors.runtime import LightFuture, gather, run_in_thread
 from coterie.actors.runtime.durations import Duration
 from coterie.actors.runtime.timeouts import time_limit
 from coterie.broadcasts import AsyncListener, Broadcasts
 from coterie.caches import AsyncCache, Caches
-from coterie.deprecated import renamed
 from coterie.durable.caller.naming import AsyncNaming
 from coterie.locks import AsyncLock, Locks
 from coterie.maps import AsyncMap, Maps
@@ -206,56 +204,13 @@ class AsyncCluster(AsyncNaming, ClusterBase):
         *,
         name: str | int | UUID | None = None,
         each: Each | Literal["cluster", "key"] | None = None,
-        start_at: StartAt | None = None,
-        topics: str | None = None,
-        type: Any = None,  # noqa: A002 - as in `map`
-        args: Sequence[Any] = (),
-        kwargs: Mapping[str, Any] | None = None,
-        grace: Duration | None = None,
-        concurrency: int | None = None,
-        finish: bool = False,
-        strict: bool = False,
-        unfit: Unfit = "wait",
-        retries: float | None = None,
-        backoff: Duration | None = None,
-        max_backoff: Duration | None = None,
-        row_budget: int | str | None = None,
-        history: Duration | None = None,
-        history_budget: int | str | None = None,
-        timeout: Duration | None = None,
-        start: StartAt | None = None,
-        topic: str | None = None,
+        **options: Unpack[RegisterOptions],
     ) -> None:
         """Register an actor or its class, in place of one with the same name.
 
         See `Cluster.register`.
         """
-        await self._ask(
-            RegisterHandler(
-                handler,
-                name,
-                each,
-                start_at,
-                topics,
-                type=type,
-                args=args,
-                kwargs=kwargs or {},
-                grace=grace,
-                concurrency=concurrency,
-                finish=finish,
-                strict=strict,
-                unfit=unfit,
-                retries=retries,
-                backoff=backoff,
-                max_backoff=max_backoff,
-                row_budget=row_budget,
-                history=history,
-                history_budget=history_budget,
-                timeout=timeout,
-                start=start,
-                topic=topic,
-            )
-        )
+        await self._ask(RegisterHandler(handler, name, each, **options))
 
     def _route_to_actors(self) -> tuple[Callable[[], Link], float]:
         return lambda: self.ref, self._node_config().request_timeout
@@ -351,8 +306,6 @@ class AsyncCluster(AsyncNaming, ClusterBase):
         Only the leader can do this. See `Cluster.transfer`.
         """
         await self._ask(TransferLeadership(member_id, timeout))
-
-    transfer_leadership = renamed(transfer, "transfer_leadership")
 
     async def delete_topics(self, *topics: str, timeout: Duration | None = None) -> None:
         """Delete all records of some topics, on all servers of the quorum.

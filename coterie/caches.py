@@ -106,7 +106,7 @@ class Cache(_Calls[T]):
     `timeout` is the same. None means 3 s for reads, and `Config.request_timeout` for changes. Any thread may call the methods.
 
     Without a quorum, reads miss. Changes then raise NoQuorum if they had no effect, and Indeterminate if they may have had one.
-    While nodes of an older version run, all calls raise VersionMismatch.
+    While the cluster has a server of go-cluster or a node of an unsupported version, all calls raise VersionMismatch.
     """
 
     @overload

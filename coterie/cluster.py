@@ -37,15 +37,13 @@ from coterie.actors.messages import (
     Requeue,
     Retention,
     SetRetention,
-    StartAt,
     Status,
     Subscribe,
     TransferLeadership,
     Write,
 )
-from coterie.actors.messages.fields import Unfit
+from coterie.actors.messages.requests import RegisterOptions
 from coterie.actors.runtime.durations import Duration
-from coterie.deprecated import renamed
 from coterie.durable.caller.naming import Naming
 from coterie.sdk.link import Link, first_call
 from coterie.sdk.link.connector import Connector
@@ -162,25 +160,7 @@ class Cluster(Naming, ClusterBase):
         *,
         name: str | int | UUID | None = None,
         each: Each | Literal["cluster", "key"] | None = None,
-        start_at: StartAt | None = None,
-        topics: str | None = None,
-        type: Any = None,  # noqa: A002 - as in `map`
-        args: Sequence[Any] = (),
-        kwargs: Mapping[str, Any] | None = None,
-        grace: Duration | None = None,
-        concurrency: int | None = None,
-        finish: bool = False,
-        strict: bool = False,
-        unfit: Unfit = "wait",
-        retries: float | None = None,
-        backoff: Duration | None = None,
-        max_backoff: Duration | None = None,
-        row_budget: int | str | None = None,
-        history: Duration | None = None,
-        history_budget: int | str | None = None,
-        timeout: Duration | None = None,
-        start: StartAt | None = None,
-        topic: str | None = None,
+        **options: Unpack[RegisterOptions],
     ) -> None:
         """Register an actor or its class, in place of one with the same name.
 
@@ -189,32 +169,7 @@ class Cluster(Naming, ClusterBase):
         Raises:
             InvalidRequest: `handler` can't receive records, or a value is not valid.
         """
-        self.ref.ask(
-            RegisterHandler(
-                handler,
-                name,
-                each,
-                start_at,
-                topics,
-                type=type,
-                args=args,
-                kwargs=kwargs or {},
-                grace=grace,
-                concurrency=concurrency,
-                finish=finish,
-                strict=strict,
-                unfit=unfit,
-                retries=retries,
-                backoff=backoff,
-                max_backoff=max_backoff,
-                row_budget=row_budget,
-                history=history,
-                history_budget=history_budget,
-                timeout=timeout,
-                start=start,
-                topic=topic,
-            )
-        )
+        self.ref.ask(RegisterHandler(handler, name, each, **options))
 
     def _route_to_actors(self) -> tuple[Callable[[], Link], float]:
         return lambda: self.ref, self._node_config().request_timeout
@@ -289,7 +244,6 @@ class Cluster(Naming, ClusterBase):
 
         Raises:
             InvalidRequest: An argument is invalid.
-            VersionMismatch: Some nodes are too old. The error names them.
         """
         return self._live().listen(name, type, capacity, max_age)
 
@@ -416,8 +370,6 @@ class Cluster(Naming, ClusterBase):
         """
         self.__link(timeout).ask(TransferLeadership(member_id, timeout))
 
-    transfer_leadership = renamed(transfer, "transfer_leadership")
-
     def delete_topics(self, *topics: str, timeout: Duration | None = None) -> None:
         """Delete all records of some topics, on all servers of the quorum.
 
@@ -425,7 +377,7 @@ class Cluster(Naming, ClusterBase):
 
         Raises:
             NotLeader: This node does not lead. The error contains the leader's address.
-            InvalidRequest: An argument is invalid, or a server runs an old version that does not support this.
+            InvalidRequest: An argument is invalid.
             NoQuorum: No quorum answered.
         """
         self.__link(timeout).ask(DeleteTopics(topics, timeout))
@@ -453,7 +405,7 @@ class Cluster(Naming, ClusterBase):
 
         Raises:
             NotLeader: This node does not lead. The error contains the leader's address.
-            InvalidRequest: An argument is invalid, or a server runs an old version that does not support this.
+            InvalidRequest: An argument is invalid.
             NoQuorum: No quorum answered.
         """
         self.__link(timeout).ask(SetRetention(Retention(pattern, records, size, age), timeout))

@@ -30,7 +30,8 @@ from coterie.actors.runtime.futures import succeeded
 from coterie.sdk.futures import resolved
 from coterie.sdk.holder import LostFlag
 from coterie.sdk.shared.keeper import Confirm, LeaveLock, Locks, Take, TaskLock, taken_here
-from coterie.state.commands import Acquire, check
+from coterie.state.checks import check
+from coterie.state.commands import Acquire
 
 __all__ = ["AsyncHeld", "AsyncLock", "Held", "Lock", "Locks"]
 

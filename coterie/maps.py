@@ -27,7 +27,7 @@ from coterie.sdk.link.batching import Batcher
 from coterie.sdk.payloads import decoder, encoder
 from coterie.sdk.shared.map_copy import PATIENCE, Load, MapCopies, MapCopy, undecodable
 from coterie.sdk.shared.views import Change, Deleted, Entry, Expired, Put, Snapshot, Values, View, Watch
-from coterie.state import commands
+from coterie.state import checks, codec, commands
 from coterie.state.messages import StateRead, request
 
 __all__ = ["AsyncMap", "Change", "Deleted", "Entry", "Expired", "Map", "Maps", "Put", "Snapshot", "Values", "View", "Watch"]
@@ -45,7 +45,7 @@ class _Requests(Generic[T]):
     """The base class of `Map` and `AsyncMap`: messages, answers, and the copy."""
 
     def __init__(self, node: Callable[[], Any], name: str, kind: Any, same: dict[Any, Any], copies: Callable[[], MapCopies]) -> None:
-        commands.check(commands.Delete(name, "key"))
+        checks.check(commands.Delete(name, "key"))
         self.name = plain(name)
         self._node, self._kind, self._same, self._copies = node, kind, same, copies
         self._encode, self._decode = encoder(kind), decoder(kind)
@@ -79,11 +79,11 @@ class _Requests(Generic[T]):
     def _read(self, op: str, text: str, timeout: Duration | None) -> StateRead:
         if not isinstance(text, str):
             raise InvalidRequest(f"map {self.name!r}: {text!r:.80} is not a string; keys are strings")
-        commands.utf8("key", text)
+        checks.utf8("key", text)
         return StateRead(op, pack((self.name, text)), timeout)
 
     def _revision(self, key: str, encoded: bytes) -> int:
-        result = commands.decode_result(encoded)
+        result = codec.decode_result(encoded)
         if isinstance(result, commands.Done):
             return result.revision
         if isinstance(result, commands.Conflict):

@@ -50,7 +50,7 @@ class _Operator:
         """
         with IMPORTING:
             from coterie.durable.caller.sending import declaration
-            from coterie.state.durable.commands import unknown_actor
+            from coterie.state.durable.replies import unknown_actor
 
         command = declaration(link, self._name or "")
         if command is None or str(error) != unknown_actor(command.actor):
@@ -131,12 +131,11 @@ class ActorOperator(_Operator):
 
         Raises:
             InvalidRequest: `message` is not the first one, or the actor has topics.
-            VersionMismatch: `message` needs version 0.9.0 on all nodes.
         """
         return self._run(actor_calls.skip(_key(key), message))
 
     def cancel(self, *, key: Key | None = None, message_id: str | UUID | None = None, message: str | None = None) -> Document:
-        """Cancel a message of a strict or `finish=True` class. A repeat is safe.
+        """Cancel a message of an actor. A repeat is safe.
 
         The answer has the `outcome`: "removed", "requested", "too_late" or "unknown". See `ActorAddress.cancel`.
 
@@ -334,7 +333,7 @@ class AsyncActorOperator(_Operator):
         return await self._run(actor_calls.skip(_key(key), message))
 
     async def cancel(self, *, key: Key | None = None, message_id: str | UUID | None = None, message: str | None = None) -> Document:
-        """Cancel a message of a strict or `finish=True` class. A repeat is safe."""
+        """Cancel a message of an actor. A repeat is safe."""
         return await self._run(actor_calls.call("cancel-message", key=_key(key), messageId=as_id(message_id), message=message))
 
     async def waits(self, *, key: Key | None = None, after: str | None = None, limit: int = 100) -> Document:

@@ -28,10 +28,10 @@ from coterie.actors.runtime.durations import Duration, seconds
 from coterie.proto.packing import pack
 from coterie.sdk.link import Link
 from coterie.sdk.link.batching import Combiner
-from coterie.state import commands
+from coterie.state import checks, codec, commands
 from coterie.state.messages import StateRead, random_id, request
-from coterie.state.standing import CONTINUES, NEW, continuing, of_caller
 from coterie.state.tasks.commands import HOOK_PREFIX, MAX_SHORT, MAX_STEP, ChangeTasks, Enqueue, Outcome, TaskRecord, Work
+from coterie.state.work_origin import CONTINUES, NEW, continuing, of_caller
 from coterie.taskqueue.tasks.deferred import Deferred, defer, refusal
 from coterie.taskqueue.tasks.queues.claim import Claim
 from coterie.taskqueue.tasks.queues.inbox import Demand, Held, Inbox
@@ -81,7 +81,7 @@ class Queue:
     """
 
     def __init__(self, name: str, node: Callable[[], Link], combiner: Combiner) -> None:
-        commands.check(Enqueue("id", name, b""))
+        checks.check(Enqueue("id", name, b""))
         self.name = name
         self._node = node
         self._combiner = combiner
@@ -134,10 +134,7 @@ class Queue:
 
     def length(self, *states: Literal["delayed", "waiting", "running", "failed"]) -> int:
         """Return how many messages wait for a consumer, or have one of these states."""
-        try:
-            answer = self._node().ask(StateRead("task_counts", pack((self.name,))))
-        except InvalidRequest:  # a node before 0.5.0 counts only all names at once
-            answer = self._node().ask(StateRead("task_counts", pack(())))
+        answer = self._node().ask(StateRead("task_counts", pack((self.name,))))
         counts: dict[str, int] = msgpack.unpackb(answer).get(self.name, {})
         return sum(counts.get(state, 0) for state in states or ("waiting",))
 
@@ -157,12 +154,7 @@ class Queue:
         return found[::-1] if backwards else found
 
     def _page(self, op: str, *fields: object) -> tuple[list[bytes], bool, object]:
-        try:
-            found, backwards, rest = msgpack.unpackb(self._node().ask(StateRead(op, pack((self.name, *fields)))))
-        except InvalidRequest as error:
-            if "no such query" not in str(error):
-                raise
-            raise InvalidRequest("this node can't show waiting messages; upgrade it to version 0.5.0 or later") from None
+        found, backwards, rest = msgpack.unpackb(self._node().ask(StateRead(op, pack((self.name, *fields)))))
         return found, backwards, rest
 
     def _claim(self, message_id: str, token: int) -> Claim:
@@ -187,7 +179,7 @@ class Queue:
         total = 0
         while True:
             applied = self._node().ask(request(ChangeTasks(action, name=self.name, time=_milliseconds())))
-            result = commands.decode_result(applied.result)
+            result = codec.decode_result(applied.result)
             assert isinstance(result, commands.Counted)
             total += result.count
             if result.count < MAX_STEP:
@@ -279,7 +271,7 @@ class Consumer(Iterator[Message]):
     def __init__(self, receiver: Ref[ReceiverMessage], prefetch: int | None, ttl: Duration, on_ready: Callable[[], object] | None) -> None:
         self._receiver = receiver
         self._demand = Demand({}, _checked_prefetch(prefetch), _seconds("ttl", ttl))
-        commands.check(Work("name", "node", "process", 1, self._demand.ttl))
+        checks.check(Work("name", "node", "process", 1, self._demand.ttl))
         self._inbox = Inbox(self._demand, on_ready or (lambda: None))
         self._closed = False
         self._fetching = threading.Lock()
@@ -312,7 +304,7 @@ class Consumer(Iterator[Message]):
         """
         hooks = (HOOK_PREFIX + queue,) if failures else ()
         for name in (queue, *hooks):
-            commands.check(Enqueue("id", name, b""))
+            checks.check(Enqueue("id", name, b""))
         self._want(self._demand._replace(names=self._demand.names | {queue: hooks} | dict.fromkeys(hooks, ())))
 
     def remove(self, queue: str) -> None:

@@ -43,7 +43,7 @@ from coterie.sdk.calls import shutdown
 from coterie.sdk.futures import resolved, waker
 from coterie.sdk.link import Link, first_call
 from coterie.sdk.payloads import decoder, encoder
-from coterie.state import commands, standing
+from coterie.state import checks, codec, commands, work_origin
 from coterie.state.limits import UNLIMITED
 from coterie.state.messages import MAX_BATCH_BYTES, AppliedBatch, StateRead, request, request_encoded
 from coterie.state.stores.commands import GROUP_LOCK, AddPart, DeleteStored, ExpectParts, IncrStored, PutStored, TouchStored
@@ -96,7 +96,7 @@ class _Requests(Generic[T]):
 
     def __init__(self, node: Callable[[], Link], name: str, kind: Any, budget: int | str) -> None:
         self.name = plain(name)
-        commands.check(DeleteStored(self.name, "key"))
+        checks.check(DeleteStored(self.name, "key"))
         self.budget: int = _parsed("budget", arguments.size, budget)
         if not 0 < self.budget <= MAX_BUDGET:
             raise InvalidRequest(f"budget must be from 1 to {MAX_BUDGET} bytes, got {budget!r}")
@@ -113,7 +113,7 @@ class _Requests(Generic[T]):
             raise InvalidRequest(f"keys={keys!r:.80}: give a list of keys")
         checked = [plain(key) for key in keys]
         for key in checked:
-            commands.check(DeleteStored(self.name, key))
+            checks.check(DeleteStored(self.name, key))
         return checked
 
     def _content(self, value: T) -> bytes:
@@ -526,8 +526,8 @@ class Group(Generic[T]):
         if len(put.content) > MAX_BATCH_BYTES:
             store._apply(put)
             return self.add(name, part)
-        both = request_encoded([commands.encode(put), commands.encode(self._requests.add(name, part))], None)
-        both.continues = standing.continues()
+        both = request_encoded([codec.encode(put), codec.encode(self._requests.add(name, part))], None)
+        both.continues = work_origin.continues()
         for outcome in cast(AppliedBatch, Write(store._node, both).answer()).results():
             result = _result(outcome)
         return result == _COMPLETE
@@ -604,7 +604,7 @@ class AsyncGroup(Generic[T]):
 
 
 def _result(encoded: bytes) -> commands.Result:
-    result = commands.decode_result(encoded)
+    result = codec.decode_result(encoded)
     if isinstance(result, commands.Refused):
         raise InvalidRequest(result.text)
     return result

@@ -46,7 +46,7 @@ from coterie.aio import AsyncCluster
 from coterie.broadcasts import Listener
 from coterie.caches import Cache
 from coterie.cluster import Cluster
-from coterie.durable.caller import held
+from coterie.durable.caller import deferred_tells
 from coterie.durable.caller.naming import Naming
 from coterie.durable.encoding.names import check_actor_name, check_key
 from coterie.durable.hints import Key
@@ -59,7 +59,8 @@ from coterie.maps import Map
 from coterie.sdk.link import Link
 from coterie.service.decorators import Decorators
 from coterie.service.functions import Functions
-from coterie.state.commands import Counted, decode_result
+from coterie.state.codec import decode_result
+from coterie.state.commands import Counted
 from coterie.state.messages import StateRead, request
 from coterie.state.tasks.commands import MAX_STEP, ChangeTasks
 from coterie.stores import Store
@@ -603,7 +604,7 @@ def _actor_waiter(cluster: Cluster | AsyncCluster | LocalCluster, timeout: Durat
         raise RuntimeError(f"{helper} would block the event loop of the actors; use `await asyncio.to_thread({helper}, cluster)`")
     frozen_time.keep_real_clocks()  # the test may have imported freezegun after the start
     deferred.send_all()
-    held.send_all()
+    deferred_tells.send_all()
     if isinstance(cluster, LocalCluster):
         receivers = [node._functions.receivers for node in cluster.nodes.values()]
         return ActorWaiter(cluster.leader.ref, receivers, cluster._failure_logs, timeout)  # a follower may lack the latest records
@@ -630,7 +631,7 @@ def in_memory(cluster: Cluster | AsyncCluster) -> Iterator[None]:
         yield
     finally:
         deferred.drop_all(cluster._task_node, "its test has ended")
-        held.drop_all()
+        deferred_tells.drop_all()
         if isinstance(cluster, Cluster):
             cluster.stop()  # a request may have started it
         elif cluster._ref is not None:

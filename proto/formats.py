@@ -39,6 +39,9 @@ FORMAT_11: Final = _add(11, "0.8.0", 7, "the steps, cron timers and repairs of a
 FORMAT_12: Final = _add(12, "0.9.0", 8, "ids of timers that outlast a restore, and skipping a named message")
 FORMAT_13: Final = _add(13, "0.10.0", 9, "stored failures of calls, give_up_after and cancel")
 FORMAT_14: Final = _add(14, "0.11.0", 10, "classes with strict=True")
+FORMAT_15: Final = _add(15, "0.12.0", 11, "one set of rules for all actors")
 
 NEWEST_FORMAT: Final = max(FORMATS)  # every node reports it to the leader, and announces it in gossip
+# Every node, worker and client of a cluster must read this format. A cluster reaches it before it uses the shared state.
+OLDEST_PEER: Final = FORMAT_14
 VERSIONS: Final = {number: row.version for number, row in FORMATS.items() if row.version}

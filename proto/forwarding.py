@@ -26,7 +26,7 @@ from coterie.proto.record_batch import MAX_RECORDS, Batch, decode_batch, is_name
 
 FORMAT: Final = 1
 SHARED: Final = 3  # the format of a batch with commands for the shared state
-NEWER: Final = 5  # the same, but the leader must check that all members read format 5 of the log
+NEWER: Final = 5  # A follower of the oldest peer uses this instead of `SHARED` for the first tasks.
 MAX_MEMBERS: Final = 4096  # members in a question
 MAX_HEADERS: Final = 1024  # headers of a record; publishers allow far fewer
 MAX_WAIT: Final = 0xFFFF_FFFF  # milliseconds
@@ -46,7 +46,6 @@ class Forward(NamedTuple):
     epoch: int
     wait: float  # seconds
     forced: bool = False
-    newer: bool = False
     told: bool = False
 
 
@@ -82,11 +81,11 @@ class Question(NamedTuple):
 
 
 def encode_forward(
-    batch: bytes, early: bool, epoch: int, wait: float, shared: bool = False, forced: bool = False, newer: bool = False, told: bool = False
+    batch: bytes, early: bool, epoch: int, wait: float, shared: bool = False, forced: bool = False, told: bool = False
 ) -> bytes:
     milliseconds = min(MAX_WAIT, max(0, int(wait * 1000)))
     flags = _EARLY * early | _FORCED * forced | _TOLD * told
-    return _HEAD.pack(NEWER if newer else SHARED if shared else FORMAT, flags, epoch & 0xFFFF_FFFF, milliseconds) + batch
+    return _HEAD.pack(SHARED if shared else FORMAT, flags, epoch & 0xFFFF_FFFF, milliseconds) + batch
 
 
 def decode_forward(data: bytes) -> Forward:
@@ -104,7 +103,6 @@ def decode_forward(data: bytes) -> Forward:
         epoch,
         wait / 1000,
         bool(flags & _FORCED),
-        form == NEWER,
         bool(flags & _TOLD),
     )
 

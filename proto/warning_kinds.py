@@ -1,8 +1,7 @@
 """Declares each kind of status warning.
 
 `make reference` lists them in docs/reference/warnings.md.
-A producer calls its kind with the text. Nodes and commands before 0.9.0 get only that text, and judge it as `earlier_warnings` does.
-So while they are supported, a warning about work, a notice or a private detail needs a text that those patterns match.
+A producer calls its kind with the text.
 """
 
 from __future__ import annotations
@@ -97,7 +96,13 @@ ADDRESS_CONFLICT: Final = Kind(
     "Remove the server that the node has replaced.",
 )
 ID_CONFLICT: Final = Kind("id_conflict", CLUSTER, WARNING, "Two nodes use the same id.", "Give each node its own id.")
-OLD_VERSION: Final = Kind("old_version", CLUSTER, WARNING, "A node can't read the format of the log.", "Upgrade that node.")
+OLD_VERSION: Final = Kind(
+    "old_version",
+    CLUSTER,
+    WARNING,
+    "A node runs a version that is too old to share a cluster with this one.",
+    "Upgrade all nodes to the version that the warning names first, or stop them all and then upgrade.",
+)
 FOREIGN_MEMBERS: Final = Kind(
     "foreign_members",
     CLUSTER,
@@ -360,13 +365,6 @@ MORE_OF_MEMBER: Final = Kind(
     WARNING,
     "A member has more warnings than the leader shows.",
     "Ask for the status at the member's own address.",
-)
-EARLIER: Final = Kind(
-    "earlier",
-    CLUSTER,
-    WARNING,
-    "A node before 0.9.0 has passed the warning on without its code. Its scope and severity follow from its text.",
-    "Follow the text.",
 )
 
 # -- tasks, jobs and shared data ------------------------------------------------------------------------------------------------------

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 import attrs
 
 import coterie
+from coterie.actors.messages.requests import RegisterOptions
 from coterie.durable.call.node import ActorNode, InnerAddress
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -149,7 +150,18 @@ def parameters(function: ast.FunctionDef) -> list[str]:
     if given.vararg or given.kwonlyargs:
         found.append(written(given.vararg, stars="*") if given.vararg else "*")
     found += map(written, given.kwonlyargs, given.kw_defaults)
+    if given.kwarg and given.kwarg.annotation and ast.unparse(given.kwarg.annotation) == "Unpack[RegisterOptions]":
+        return [*found, *register_options()]
     return [*found, written(given.kwarg, stars="**")] if given.kwarg else found
+
+
+def register_options() -> Iterator[str]:
+    """Yield the options of `register` as parameters, with their defaults."""
+    defaults = attrs.fields_dict(coterie.RegisterHandler)
+    for line in syntax(RegisterOptions).body:
+        if isinstance(line, ast.AnnAssign):
+            default = defaults[name := ast.unparse(line.target)].default
+            yield parameter(name, line.annotation, "None" if isinstance(default, attrs.Factory) else repr(default))  # type: ignore[arg-type]
 
 
 def fields(kind: type) -> list[str]:

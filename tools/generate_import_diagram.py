@@ -13,7 +13,7 @@ ROOT = Path(__file__).resolve().parent.parent
 IMAGE = ROOT / "docs" / "images" / "imports.svg"
 
 # These modules have the version, earlier names and the hooks of other programs. They are no layer of their own.
-OMITTED = ("commit", "deprecated", "moved", "entry_points")
+OMITTED = ("commit", "stored_paths", "entry_points")
 
 BOX = 150, 28  # width and height in pixels
 STEP = 170, 60  # distance between the centres of two boxes

@@ -25,7 +25,7 @@ The JSON of the status has the texts in `Warnings` and `Notices`. `WarningRecord
 
 `Text` is public. `Detail` may quote the application's data, so the role `read` doesn't get it.
 
-gRPC returns the same JSON, and Python has [`ClusterStatus.warning_records`](api.md#warningrecord). Nodes before 0.9.0 send no records.
+gRPC returns the same JSON, and Python has [`ClusterStatus.warning_records`](api.md#warningrecord).
 """
 SECTIONS = {
     (CLUSTER, WARNING): (

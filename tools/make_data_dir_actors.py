@@ -3,7 +3,6 @@
     python -m tools.make_data_dir_actors DIRECTORY
 
 Version 0.6.0 wrote the files in format 9. Keep them as they are. tests/features/compatibility/test_stored_actors.py checks the actors.
-It imports coterie by the earlier paths, so that it also runs in a checkout of that version.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ HERE = make_data_dir_tasks.HERE.with_name("actors")
 # A leader empties the outbox at once. With this in its process, it sends nothing while the file `hold` exists.
 HOLD_OUTBOX = """
 import math, os
-from coterie.actors.state.actors.outbox import OutboxSender
+from coterie.state.durable.outbox import OutboxSender
 due_at = OutboxSender.due_at
 OutboxSender.due_at = lambda *arguments: math.inf if os.path.exists({hold!r}) else due_at(*arguments)
 """

@@ -2,7 +2,8 @@
 
     python -m tools.make_data_dir_orders DIRECTORY
 
-Version 0.9.0 wrote the files in format 12. Keep them as they are. tests/features/compatibility/test_stored_orders.py checks them.
+Version 0.9.0 wrote the files in format 12. Keep them as they are. Its classes had `finish=True`.
+tests/features/compatibility/test_stored_orders.py checks them.
 """
 
 from __future__ import annotations
@@ -56,8 +57,8 @@ class Order(ClusterActor[dict[str, str]]):
 
 def register(cluster: Cluster) -> None:
     """Register all actors but the courier."""
-    cluster.register(Order, name="order", each="key", finish=True)
-    cluster.register(Order, name="till", finish=True)
+    cluster.register(Order, name="order", each="key")
+    cluster.register(Order, name="till")
 
 
 def order(cluster: Cluster, key: str) -> Any:

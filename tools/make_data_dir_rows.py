@@ -2,7 +2,8 @@
 
     python -m tools.make_data_dir_rows DIRECTORY
 
-Version 0.10.0 wrote the files in format 13. Keep them as they are. tests/features/compatibility/test_stored_rows.py checks them.
+Version 0.10.0 wrote the files in format 13. Keep them as they are. Its classes had `finish=True`.
+tests/features/compatibility/test_stored_rows.py checks them.
 """
 
 from __future__ import annotations
@@ -63,7 +64,7 @@ class Customer(ClusterActor[int]):
 
 def register(cluster: Cluster) -> None:
     """Register all actors but the courier."""
-    cluster.register(Customer, name="customer", each="key", finish=True, history="36500d")
+    cluster.register(Customer, name="customer", each="key", history="36500d")
 
 
 def write(target: str) -> None:

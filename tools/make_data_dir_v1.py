@@ -16,7 +16,7 @@ from typing import NamedTuple
 from coterie.actors.buffer.contract import BufferWrite, KnownMessageId, StoredBatch
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.disk.data_dir import DataDir
-from coterie.actors.disk.lmdb_env import Identity
+from coterie.actors.disk.lmdb_format import Identity
 from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.actors.raft.log import HardState
 from coterie.proto.raft_codec import encode_configuration

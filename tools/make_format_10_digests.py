@@ -3,7 +3,6 @@
     python -m tools.make_format_10_digests FILE
 
 Version 0.7.0 wrote the file in the repository. Keep it and the streams as they are, for the reasons in `make_rule_digests`.
-It imports coterie by the earlier paths, so that it also runs in a checkout of that version.
 """
 
 from __future__ import annotations
@@ -17,13 +16,16 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from coterie.actors.buffer.storage import MemoryStorage
-from coterie.actors.state.actors import commands as actors
-from coterie.actors.state.commands import Acquire, BreakLock, Command, encode
-from coterie.actors.state.limits import SetLimits
-from coterie.actors.state.positions import PREFIX
-from coterie.actors.state.state import SharedState
-from coterie.actors.state.tables import END, pack, text_key
 from coterie.proto.record_batch import CLASS_HEADER, KEY_HEADER
+from coterie.state.commands import Acquire, BreakLock, Command
+from coterie.state.durable import commands as actors
+from coterie.state.durable import messages
+from coterie.state.durable.messages import Ask, Mail, Message, Output, TimerChange
+from coterie.state.limits import SetLimits
+from coterie.state.positions import PREFIX
+from coterie.state.state import SharedState
+from coterie.state.tables import END, pack, text_key
+from tools.earlier_formats import encode_in_earliest_format, granted_keys_as_then, mail_as_then
 
 HERE = Path(__file__).resolve().parent.parent / "tests" / "data" / "format_10_rules.json"
 SEEDS = range(12)
@@ -46,7 +48,7 @@ class ActorStream:
 
     def __init__(self, seed: int) -> None:
         self._rng = random.Random(seed)
-        self._locks = [f"{actors.KEYS}{number}" for number in range(1 + seed % 3)]
+        self._locks = [f"{messages.KEYS}{number}" for number in range(1 + seed % 3)]
         self._state = SharedState()
         self._storage = MemoryStorage()
         self._time = 1_700_000_000.0
@@ -73,7 +75,7 @@ class ActorStream:
         self._time += self._pick((0.0, 0.01, 0.3, 3.0, -2.0))
         state.actors.clock.entry = state.index + 1
         state.actors.clock.time = self._time
-        op, data = encode(command)
+        op, data = encode_in_earliest_format(command)
         self._digest.update(data + state.apply(state.index + 1, op, data))
         state.changes.clear()
 
@@ -86,32 +88,32 @@ class ActorStream:
         if self._pick((False, True)):
             self._state = SharedState.restored(chunks, self._storage)
 
-    def _mail(self, actor: str) -> actors.Mail:
+    def _mail(self, actor: str) -> Mail:
         headers = {KEY_HEADER: self._pick(KEYS)} if actor == "cart" else {}
         ticket = self._pick((b"", text_key(actor, *headers.values(), self._pick("123"))))
         if label := self._pick(("", "buy()", "Sold")):
             headers[CLASS_HEADER] = label
-        return actors.Mail(b"m", headers or None, ticket, self._pick((1, 30)), self._pick((False, True)))
+        return Mail(b"m", headers or None, ticket, self._pick((1, 30)), self._pick((False, True)))
 
     def _send(self) -> Command:
         actor = self._pick(("cart", "cart", "bank"))
         return actors.SendMail(actor, [self._mail(actor) for _ in range(self._pick((1, 3)))], most=3)
 
-    def _output(self) -> actors.Output:
+    def _output(self) -> Output:
         actor = self._pick(("cart", "bank", "nobody"))
         mail = self._mail(actor)
-        tell = actors.Output("tell", actor, b"t", mail.headers, None, mail.ticket, mail.keep)
-        return self._pick((*[tell] * 12, *[actors.Output("publish", "sold", b"p")] * 3, actors.Output("reply", "", b"invalid")))
+        tell = Output("tell", actor, b"t", mail.headers, None, mail.ticket, mail.keep)
+        return self._pick((*[tell] * 12, *[Output("publish", "sold", b"p")] * 3, Output("reply", "", b"invalid")))
 
-    def _timer(self) -> actors.TimerChange:
-        timer = actors.TimerChange(self._pick("xy"), b"ring", digest=self._pick("ab"))
+    def _timer(self) -> TimerChange:
+        timer = TimerChange(self._pick("xy"), b"ring", digest=self._pick("ab"))
         return self._pick((timer._replace(data=None), timer._replace(after=500), timer._replace(every=2000)))
 
-    def _ask(self, key: str, seq: int) -> actors.Ask:
+    def _ask(self, key: str, seq: int) -> Ask:
         actor = self._pick(("cart", "cart", "bank"))
-        return actors.Ask(text_key(key, self._pick("12")), "", self._pick((seq, seq, 0)), b"", actor, self._mail(actor))
+        return Ask(text_key(key, self._pick("12")), "", self._pick((seq, seq, 0)), b"", actor, self._mail(actor))
 
-    def _step(self, key: str, grant: int, number: int, messages: list[actors.Message]) -> KeyCommit:
+    def _step(self, key: str, grant: int, number: int, messages: list[Message]) -> KeyCommit:
         self._digest.update(pack(messages))
         ending = self._pick(ENDINGS)
         handled = messages[: self._pick((1, 9) if ending in ("done", "delete") else (0, 0, 1))]
@@ -121,7 +123,7 @@ class ActorStream:
             number=number,
             handled=len(handled),
             state=self._pick((None, b"", b"1", b"22")),
-            replies={message.seq: actors.Output("reply", "", b"r") for message in handled if message.asks},
+            replies={message.seq: Output("reply", "", b"r") for message in handled if message.asks},
             outputs=[self._output() for _ in self._few()],
             timers=tuple(self._timer() for _ in self._few()),
             ending=ending,
@@ -137,7 +139,7 @@ class ActorStream:
         keys = self._state.actors.keyed["cart"]
         steps = [
             self._step(each.key, each.grant, _renamed(keys.grants[each.key], "commit", "step") + 1, each.messages)
-            for each in _renamed(keys, "granted_keys", "deliveries")(lock, 0)
+            for each in granted_keys_as_then(keys, lock)
         ]
         slots = self._pick((0, 1, 2, 4, 16))
         return KeyCommits("cart", lock, holder.token, slots, steps, "letters", 1000, only_awaited=bool(self._few()))
@@ -146,7 +148,7 @@ class ActorStream:
         table = self._state.actors
         if (holder := table.holder("bank")) is None:
             return Acquire(PREFIX + "bank", "n1", "p", 1, 10.0)
-        step = self._step("", 0, 0, table.mail("bank", 0).messages)
+        step = self._step("", 0, 0, mail_as_then(table, "bank"))
         handled = table["bank"].handled + step.handled
         command = actors.Checkpoint("bank", holder.token, table["bank"].revision, step.state, handled, {}, step.replies, [], "letters")
         return command._replace(outputs=step.outputs, timers=step.timers, withdrawn=step.withdrawn, asks=step.asks)

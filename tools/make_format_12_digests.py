@@ -3,7 +3,6 @@
     python -m tools.make_format_12_digests FILE
 
 Version 0.9.0 wrote the file in the repository. Keep it and the streams as they are, for the reasons in `make_rule_digests`.
-It imports coterie by the earlier paths, so that it also runs in a checkout of that version.
 """
 
 from __future__ import annotations
@@ -16,14 +15,16 @@ from typing import Any
 import msgspec
 
 from coterie.actors.handler_messages import FOR_HANDLER
-from coterie.actors.state.actors import commands as actors
-from coterie.actors.state.actors import repairs
-from coterie.actors.state.actors.asks import Party
-from coterie.actors.state.commands import Command
-from coterie.actors.state.tables import text_key
 from coterie.proto.dead_letter import letter_headers
 from coterie.proto.formats import FORMAT_11, FORMAT_12
 from coterie.proto.record_batch import KEY_HEADER
+from coterie.state.commands import Command
+from coterie.state.durable import commands as actors
+from coterie.state.durable import repairs
+from coterie.state.durable.asks import Party
+from coterie.state.durable.journal_values import Got, Notes, Step
+from coterie.state.durable.messages import MAILBOX, Identity, Message, Output, StoredRetry
+from coterie.state.tables import text_key
 from tools import make_format_10_digests as format_10
 
 HERE = format_10.HERE.with_name("format_12_rules.json")
@@ -62,37 +63,37 @@ class JournalStream(format_10.ActorStream):
             return command._replace(ask_limits={0: actors.AskLimit(1, 2)}, timed_out=1)
         return command
 
-    def _outcome(self) -> actors.Output:
-        return self._pick((actors.Output("reply", "", b"r"), actors.Output("error", "ValueError", b"e")))
+    def _outcome(self) -> Output:
+        return self._pick((Output("reply", "", b"r"), Output("error", "ValueError", b"e")))
 
-    def _letter(self, key: str, message: actors.Message) -> actors.Output:
+    def _letter(self, key: str, message: Message) -> Output:
         actor = "cart" if key else "bank"
-        failure = letter_headers(actors.MAILBOX + actor, message.seq, message.entry, message.time, "n1", 1, "failed")
+        failure = letter_headers(MAILBOX + actor, message.seq, message.entry, message.time, "n1", 1, "failed")
         headers = (message.headers or {}) | failure | {FOR_HANDLER: actor} | ({KEY_HEADER: key} if key else {})
-        return actors.Output("publish", "letters", message.data or b"", headers)
+        return Output("publish", "letters", message.data or b"", headers)
 
-    def _journal(self, key: str, topic: str, seq: int) -> actors.Notes:
-        steps = [actors.Step(text_key(key, name), topic, seq, name) for name in ("charge", "ship")]
+    def _journal(self, key: str, topic: str, seq: int) -> Notes:
+        steps = [Step(text_key(key, name), topic, seq, name) for name in ("charge", "ship")]
         ids = [text_key(key, name) for name in ("1", "2", "charge", "ship")]
-        return actors.Notes(
+        return Notes(
             results=[(self._pick(steps), self._outcome()) for _ in range(self._pick((0, 1, 2)))],
-            got=[actors.Got(topic, seq, [self._pick(ids), self._pick(ids)], self._pick((False, True))) for _ in self._few()],
+            got=[Got(topic, seq, [self._pick(ids), self._pick(ids)], self._pick((False, True))) for _ in self._few()],
             unused=self._pick(("", "", "", "buy() has ended without the outcome of the step 'ship'")),
             steps=steps[: self._pick((0, 1, 2))],
             meanings={ids[0]: b"meaning"},
             retried=[(topic, seq) for _ in self._few()],
-            given_up=[actors.Got(topic, seq, [self._pick(ids)], False) for _ in self._few()],
+            given_up=[Got(topic, seq, [self._pick(ids)], False) for _ in self._few()],
             started=[self._pick(steps) for _ in self._few()],
         )
 
-    def _step(self, key: str, grant: int, number: int, messages: list[actors.Message]) -> actors.KeyCommit:
+    def _step(self, key: str, grant: int, number: int, messages: list[Message]) -> actors.KeyCommit:
         commit: actors.KeyCommit = super()._step(key, grant, number, messages)
         self._notes = None
         if self._state.format < FORMAT_11 or not messages:
             return commit
         if self._pick((False, True)):  # so that more calls stay half done
             commit = commit._replace(handled=0, replies={}, ending="")
-        topic, seq = actors.Identity.of(messages[min(commit.handled, len(messages) - 1)])[:2]
+        topic, seq = Identity.of(messages[min(commit.handled, len(messages) - 1)])[:2]
         self._notes = NotesOf09(msgspec.structs.astuple(self._journal(key, topic, seq))[:FIELDS_OF_NOTES])
         letters = [self._letter(key, message) for message in messages[: commit.handled] if self._few()]
         return commit._replace(
@@ -113,7 +114,7 @@ class JournalStream(format_10.ActorStream):
     def _checkpoint(self) -> Command:
         command = super()._checkpoint()
         if isinstance(command, actors.Checkpoint) and self._state.format >= FORMAT_11:
-            retry = actors.StoredRetry("", command.handled + 1, 1, 400) if self._few() else None
+            retry = StoredRetry("", command.handled + 1, 1, 400) if self._few() else None
             return command._replace(retry=retry, keeps_outcomes=True, notes=self._notes)
         return command
 

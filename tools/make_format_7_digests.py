@@ -3,7 +3,6 @@
     python -m tools.make_format_7_digests FILE
 
 Version 0.4.0 wrote the file in the repository. Keep it and the streams as they are, for the reasons in `make_rule_digests`.
-It imports coterie by the earlier paths, so that it also runs in a checkout of that version.
 """
 
 from __future__ import annotations
@@ -17,16 +16,11 @@ from typing import Any
 import msgpack
 import msgspec
 
-from coterie.actors.state.commands import encode
-from coterie.actors.state.state import SharedState
+from coterie.state.codec import encode
+from coterie.state.state import SharedState
+from coterie.state.stores.commands import AddPart, DeleteStored, ExpectParts, ExpireStored, PutStored
+from coterie.state.tasks.commands import SetTaskPolicy
 from tools.make_rule_digests import Stream
-
-try:
-    from coterie.actors.state.stores.commands import AddPart, DeleteStored, ExpectParts, ExpireStored, PutStored
-    from coterie.actors.state.tasks.commands import SetTaskPolicy
-except ImportError:  # version 0.4.0
-    from coterie.actors.state.store_commands import AddPart, DeleteStored, ExpectParts, ExpireStored, PutStored
-    from coterie.actors.state.task_commands import SetTaskPolicy
 
 HERE = Path(__file__).resolve().parent.parent / "tests" / "data" / "format_7_rules.json"
 SEEDS = range(24)

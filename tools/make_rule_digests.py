@@ -4,7 +4,6 @@
 
 Version 0.3.0 wrote the file in the repository. Keep it and the streams as they are: other digests mean that this version would diverge
 from older nodes in one cluster, or replay an old log differently. tests/unit/state/test_earlier_rules.py compares them.
-It imports coterie by the earlier paths, so that it also runs in a checkout of that version.
 """
 
 from __future__ import annotations
@@ -19,13 +18,10 @@ from typing import Any, TypeVar
 
 import msgpack
 
-from coterie.actors.state.commands import BeginTerm, Claim, EndProcess, ExpireLeases, RegisterJob, encode
-from coterie.actors.state.state import SharedState
-
-try:
-    from coterie.actors.state.tasks.commands import AdvanceTasks, ChangeTasks, EndAttempt, Enqueue, NoteAttempt, UpgradeTasks, Work
-except ImportError:  # up to version 0.4.0
-    from coterie.actors.state.task_commands import AdvanceTasks, ChangeTasks, EndAttempt, Enqueue, NoteAttempt, UpgradeTasks, Work
+from coterie.state.codec import encode
+from coterie.state.commands import BeginTerm, Claim, EndProcess, ExpireLeases, RegisterJob
+from coterie.state.state import SharedState
+from coterie.state.tasks.commands import AdvanceTasks, ChangeTasks, EndAttempt, Enqueue, NoteAttempt, UpgradeTasks, Work
 
 HERE = Path(__file__).resolve().parent.parent / "tests" / "data" / "earlier_rules.json"
 SEEDS = range(48)

@@ -1,6 +1,6 @@
-"""`make reference`: adds what programs can rely on to `tests/public_surface.txt`.
+"""`make reference`: writes the snapshot of the public interface, `tests/public_surface.txt`.
 
-Each line is one fact, such as a name, a parameter or a flag. This tool never removes a line, and a test fails if one stops being true.
+Each line is one fact, such as a name, a parameter or a flag. A test compares the file with the code, so a review sees each change.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ import re
 import typing
 import urllib.error
 import urllib.request
-import warnings
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, get_args, get_type_hints
@@ -23,8 +22,9 @@ import click
 from google.protobuf.descriptor import FileDescriptor
 
 import coterie
-from coterie import cli, deprecated
+from coterie import cli
 from coterie.actors.management import http_app, requests
+from coterie.actors.messages.requests import RegisterOptions
 from coterie.actors.raft.messages import RaftReport
 from coterie.node.metrics.metrics import Metrics
 from coterie.node.operations.http_paths import feature_paths
@@ -65,10 +65,9 @@ def python_names() -> Iterator[str]:
     """Yield the documented names, with their members and parameters."""
     for path in (path for path in generate_api.documented() if not path.startswith("coterie.logs.")):  # those are in ELSEWHERE
         yield from _described(path, pkgutil.resolve_name(path))
-    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
-        for path in (*ELSEWHERE.split(), *deprecated.NAMES):
-            pkgutil.resolve_name(path)
-            yield f"python {path}"
+    for path in ELSEWHERE.split():
+        pkgutil.resolve_name(path)
+        yield f"python {path}"
     for name in coterie.__all__:
         module = ".".join(getattr(coterie, name).__module__.split(".")[:3])  # `messages` exports the names of its modules
         if module in ("coterie.actors.messages", "coterie.actors.errors"):
@@ -103,6 +102,8 @@ def _parameters(path: str, function: Any) -> Iterator[str]:
                 yield f"python {path}({parameter.name}=)"
             if parameter.kind is parameter.POSITIONAL_OR_KEYWORD:
                 yield f"python {path}({parameter.name}=) is argument {position + 1}"
+            if parameter.kind is parameter.VAR_KEYWORD and parameter.annotation == "Unpack[RegisterOptions]":
+                yield from (f"python {path}({name}=)" for name in RegisterOptions.__annotations__)
 
 
 def _takes_anything(function: Any) -> bool:
@@ -185,5 +186,5 @@ def surface() -> set[str]:
 
 
 if __name__ == "__main__":
-    LIST.write_text("".join(f"{line}\n" for line in sorted({*LIST.read_text().splitlines(), *surface()})))
+    LIST.write_text("".join(f"{line}\n" for line in sorted(surface())))
     print(LIST.relative_to(ROOT))

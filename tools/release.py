@@ -86,6 +86,10 @@ def wagtail() -> str:
     return "" if importlib.util.find_spec("wagtail") else "the extra wagtail-tests is not installed"
 
 
+def cosmic_ray() -> str:
+    return "" if importlib.util.find_spec("cosmic_ray") else "the extra mutation-tests is not installed"
+
+
 GO: Final = program("go")
 CHROMIUM: Final = program("chromium")
 MICROMAMBA: Final = program("micromamba")
@@ -110,13 +114,14 @@ def features(*names: str) -> str:
 
 
 UPGRADES: Final = "tests/features/upgrades"
-UNDER_LOAD: Final = f"{UPGRADES}/test_upgrade_tasks.py"
-EXAMPLES: Final = f"{UPGRADES}/test_earlier_examples.py"
+PROGRAM_SETS: Final = "--set failures --set paths --set waiting"
+ADOPTED: Final = "--set adopted --stride 5"
+UNDER_LOAD: Final = f"{UPGRADES}/test_upgrade.py"
 WAGTAIL: Final = "tests/features/django/test_wagtail.py"
 SICK_HOST: Final = "tests.chaos.celery_tasks.sick_host"
 WORLDS: Final = (
     *("raft", "publish", "state", "clients", "tasks", "actors", "keys", "asks"),
-    *("steps", "finish", "refunds", "strict", "waits", "rows", "membership", "founding", "joining", "cache"),
+    *("steps", "orders", "refunds", "adoption", "waits", "rows", "membership", "founding", "joining", "cache"),
 )
 
 PARTS: Final = (
@@ -139,15 +144,16 @@ PARTS: Final = (
     # The parts above skip their cases with uWSGI if it is missing. This part then shows that those cases have not run.
     module("uwsgi", f"pytest -m long -k uwsgi {features('django', 'servers', 'workers')}", uwsgi),
     pytest("upgrades/under-load", UNDER_LOAD, history, workers=1),
-    pytest("upgrades/features", f"{UPGRADES} --ignore={UNDER_LOAD} --ignore={EXAMPLES}", history, workers=2),
-    pytest("upgrades/examples", EXAMPLES, history, workers=1),
+    pytest("upgrades/features", f"{UPGRADES} --ignore={UNDER_LOAD}", history, workers=2),
     Part("versions/lowest", ("make", "lowest", "LOWEST_TESTS=tests")),
     Part("versions/newest", ("make", "newest"), (MICROMAMBA,)),
+    module("mutations", "tools.mutations", cosmic_ray),
     module("demo", "examples.demo"),
     # The simulator is divided by worlds, because only a run of 1,000 seeds or more checks that each kind of event has occurred.
     *(module(f"sim/{world}", f"tests.sim --world {world} --seeds 2000") for world in WORLDS),
     # The id of a program is a hash in hexadecimal digits, so its first digit divides the programs evenly.
-    *(module(f"programs/{a}{b}", f"tests.sim.programs {a} {b}") for a, b in zip("02468ace", "13579bdf", strict=True)),
+    *(module(f"programs/{a}{b}", f"tests.sim.programs {a} {b} {PROGRAM_SETS}") for a, b in zip("02468ace", "13579bdf", strict=True)),
+    *(module(f"adopted/{a}{b}", f"tests.sim.programs {a} {b} {ADOPTED}", history) for a, b in zip("02468ace", "13579bdf", strict=True)),
     module("chaos/3-nodes", "tests.chaos --nodes 3 --rounds 60", root),
     module("chaos/5-nodes", "tests.chaos --nodes 5 --rounds 40", root),
     module("chaos-actors/bank", "tests.chaos.bank", root),

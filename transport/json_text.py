@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 from typing import Final
 
@@ -12,14 +13,12 @@ from coterie.transport.text_files import exact_text
 
 def compact_json(data: bytes) -> bytes:
     """Return JSON in UTF-8, without the spaces between its parts. Raises ValueError."""
-    try:
-        if is_canonical(compact := msgspec.json.format(data, indent=-1)):
-            return compact
-    except (msgspec.DecodeError, RecursionError):
-        pass  # The text may have another encoding. Otherwise the slower check below explains what is wrong.
     text = exact_text(data)
+    with contextlib.suppress(msgspec.DecodeError, RecursionError):  # The full check is slower, but its errors name the line.
+        if is_canonical(compact := msgspec.json.format(text.encode(), indent=-1)):
+            return compact
     try:
-        _CHECKER.decode(text)  # its errors name the line
+        _CHECKER.decode(text)
         return msgspec.json.format(text.encode(), indent=-1)
     except RecursionError:
         raise ValueError("it is nested too deeply") from None

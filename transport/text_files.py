@@ -6,8 +6,10 @@ import json
 import re
 from typing import Final
 
-_BOMS: Final = re.compile(rb"\xef\xbb\xbf|\xff\xfe|\xfe\xff")
-_INVISIBLE: Final = dict.fromkeys(map(ord, "\0\x1a\u200b\ufeff"))  # Ctrl-Z ends a file after `copy a+b` on Windows
+# Editors and shells leave these characters in a file. Ctrl-Z ends one after `copy a+b` on Windows.
+# PowerShell's `>>` appends UTF-16 to a file in UTF-8. That text decodes with nulls, and its byte order mark as two replacement characters.
+# A single byte behind the last line of a file in UTF-16 decodes as one replacement character.
+_INVISIBLE: Final = re.compile("[\0\x1a\u200b\ufeff]|\ufffd\ufffd(?=.?\0)|(?<=[\r\n])\ufffd\\Z")
 _PEM_BLOCK: Final = re.compile(r"-----BEGIN ([A-Z0-9 ]+)-----([A-Za-z0-9+/=\s]*)-----END \1-----")
 
 
@@ -27,13 +29,10 @@ def exact_text(data: bytes) -> str:
 def ascii_text(data: bytes) -> str:
     """Decode a file in which only comments have other characters than ASCII.
 
-    Any encoding will do, and so will a mix: PowerShell's `>>` appends UTF-16 to a file in UTF-8. Lines of the result end with "\\n".
+    A comment may be in any encoding, such as Windows-1252. Lines of the result end with "\\n".
     """
-    try:
-        text = exact_text(data)
-    except ValueError:
-        text = _BOMS.sub(b"", data).decode(errors="replace")
-    return re.sub(r"\r\n?", "\n", text.translate(_INVISIBLE))
+    text = data.removesuffix(b"\x1a").decode(json.detect_encoding(data), errors="replace")
+    return re.sub(r"\r\n?", "\n", _INVISIBLE.sub("", text))
 
 
 def usual_pem(data: bytes) -> bytes:

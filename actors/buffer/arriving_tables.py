@@ -32,7 +32,8 @@ class ArrivingRows:
         if self.storage is not None:
             self.storage.fill(rows)
         elif head is not None and head.command > self._after:
-            self.storage = self._buffer.new_storage(self._yields)  # first, since it frees the pages of an earlier copy
+            # The new storage comes before the check for room, since it frees the pages of an earlier copy.
+            self.storage = self._buffer.new_storage(self._yields)
             self._buffer.require_room(head.size)
 
     def close(self) -> None:

@@ -29,7 +29,7 @@ T = TypeVar("T")
 
 MAX_TOPIC_BYTES: Final = 255
 MAX_MESSAGE_ID_BYTES: Final = 0xFFFF
-MOST_TRIMMED: Final = 8192  # batches that one write can remove
+MOST_TRIMMED: Final = 8192  # One write can remove at most this many batches.
 MOST_TRIMMED_BYTES: Final = 64 << 20
 UNBOUNDED: Final = (1 << 64) - 1
 
@@ -42,8 +42,10 @@ class StoredBatch(NamedTuple):
 
     topic: str
     first_seq: int
-    count: int  # type: ignore[assignment]  # the number of records; tuple.count() is never wanted here
-    index: int  # type: ignore[assignment]  # the Raft index; tuple.index() is never wanted here
+    # This field holds the number of records. It hides `tuple.count()`, which no caller needs.
+    count: int  # type: ignore[assignment]
+    # This field holds the Raft index. It hides `tuple.index()`, which no caller needs.
+    index: int  # type: ignore[assignment]
     data: bytes
 
 
@@ -73,7 +75,8 @@ class StateHead(NamedTuple):
         blocks, size: The number of blocks, and their size in bytes. Blocks are numbered from 0.
     """
 
-    index: int  # type: ignore[assignment]  # of the command; tuple.index() is never wanted here
+    # This field holds the index of the state's last command. It hides `tuple.index()`, which no caller needs.
+    index: int  # type: ignore[assignment]
     log_index: int
     blocks: int
     size: int
@@ -84,8 +87,10 @@ class NewState(NamedTuple):
 
     head: StateHead
     blocks: Iterable[bytes]
-    storage: Storage | None = None  # the rows of the shared state, from format 8 on. It becomes `current`, and stays open
-    changes: Sequence[RowChange] = ()  # of `storage`, by rising key. They are in the transaction that stores `head`
+    # This storage holds the rows of the shared state, from format 8 on. It becomes `current`, and stays open.
+    storage: Storage | None = None
+    # These changes to `storage` are sorted by key. They are written in the transaction that stores `head`.
+    changes: Sequence[RowChange] = ()
 
 
 class Trim(NamedTuple):
@@ -108,7 +113,8 @@ class KnownMessageId(NamedTuple):
     message_id: bytes
     topic: str
     seq: int
-    index: int  # type: ignore[assignment]  # the Raft index; tuple.index() is never wanted here
+    # This field holds the Raft index. It hides `tuple.index()`, which no caller needs.
+    index: int  # type: ignore[assignment]
 
 
 class IdBlock(NamedTuple):
@@ -217,7 +223,7 @@ class FrozenRows(NamedTuple):
     number: int
     size: int
     rows: Iterable[Row]
-    copied_bytes: int = 0  # that `copied_keys` adds in a buffer, but not in a snapshot
+    copied_bytes: int = 0  # The copies of the keys (see `copied_keys`) take this many extra bytes in a buffer, but none in a snapshot.
 
 
 class Frozen(NamedTuple):
@@ -472,7 +478,7 @@ def window_change(known: Collection[bytes], change: BufferWrite) -> tuple[list[b
     return leaving, list(change.dedupe_add[max(0, len(added) - change.dedupe_limit) :])
 
 
-REMEMBERED: Final = 1024  # topics whose limits are cached
+REMEMBERED: Final = 1024  # The limits of this many topics are cached.
 
 
 class TopicLimits(NamedTuple):

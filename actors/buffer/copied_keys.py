@@ -15,7 +15,8 @@ from coterie.actors.buffer.dispensable import AFTER_DISPENSABLE, DISPENSABLE, RE
 from coterie.actors.buffer.format import KEY_TABLES
 from coterie.actors.buffer.storage import AFTER_ALL, Row, first_rows
 from coterie.actors.disk import lmdb_search
-from coterie.actors.disk.lmdb_env import Damaged, LmdbEnvironment, seal, unseal
+from coterie.actors.disk.lmdb_env import LmdbEnvironment
+from coterie.actors.disk.lmdb_format import Damaged, seal, unseal
 from coterie.proto.formats import FORMAT_13, FORMAT_14
 
 if TYPE_CHECKING:
@@ -50,7 +51,7 @@ class CopiedRows:
         self._environment = environment
         self._transaction = transaction
         self._rows = environment.database(table)
-        self._copies = environment.optional_database(KEY_TABLES[table])  # A read-only file of an earlier version has none.
+        self._copies = environment.optional_database(KEY_TABLES[table])  # A read-only file of an earlier version has no table of copies.
         self.is_complete = self._copy_of(KEY_PROGRESS) == COMPLETE
 
     # -- reads ------------------------------------------------------------------------------------------------------------------

@@ -10,7 +10,7 @@ from typing import Final
 
 from coterie.proto.packing import pack
 
-DISPENSABLE: Final = b"y"  # The keys of those rows begin with this letter.
+DISPENSABLE: Final = b"y"  # The keys of dispensable rows begin with this letter.
 AFTER_DISPENSABLE: Final = b"z"
 # A rule adds a draft again if it finds none, and would then count it twice. So a damaged one reads as empty.
 REWRITTEN: Final = b"yd"

@@ -1,6 +1,6 @@
 """The records of the replication buffer on disk. See docs/internals/formats.md.
 
-The writer adds a checksum to each record (`lmdb_env.seal`). Numbers are big-endian, so that keys sort like numbers.
+The writer adds a checksum to each record (`lmdb_format.seal`). Numbers are big-endian, so that keys sort like numbers.
 """
 
 from __future__ import annotations
@@ -15,23 +15,24 @@ import msgpack
 from coterie.actors.buffer.contract import IdBlock, KnownMessageId, StateHead, StoredBatch, TopicState
 
 _VERSION: Final = 1
-ID_VERSION: Final = 2  # the version of a block of message ids. In version 1, a record contains a single message id
+ID_VERSION: Final = 2  # A block of message ids has this version. In version 1, a record contains a single message id.
 
-_TOPIC = struct.Struct(">BIQQQQQ")  # version, topic id, next_seq, first_seq, cursor, batches, size
-_BATCH_KEY = struct.Struct(">IQ")  # topic id, first_seq
-_BATCH = struct.Struct(">BIQ")  # version, count, Raft index; then the data
-_SEALED_BATCH = struct.Struct(">IBIQ")  # the checksum, then as `_BATCH`
+_TOPIC = struct.Struct(">BIQQQQQ")  # A topic's row holds the version, topic id, next_seq, first_seq, cursor, batches and size.
+_BATCH_KEY = struct.Struct(">IQ")  # A batch's key holds the topic id and first_seq.
+_BATCH = struct.Struct(">BIQ")  # A batch's value holds the version, the record count and the Raft index, followed by the data.
+_SEALED_BATCH = struct.Struct(">IBIQ")  # A sealed batch has its checksum before the fields of `_BATCH`.
 _CRC = struct.Struct(">I")
-_ORDER = struct.Struct(">Q")  # position of a message id, in the order in which the ids were added
-_REMEMBERED = struct.Struct(">BIQQ")  # version, topic id, seq, Raft index; then the message id
-_ID_BLOCK = struct.Struct(">BQQQ")  # version, generation, since, until; then the rows
-_STATE = struct.Struct(">BQQIQ")  # version, index of the last command, Raft index, blocks, bytes
-_ROWS = struct.Struct(">BQ")  # follows `_STATE` if the state has rows: position in `ROW_TABLES`, rows
-_BLOCK_KEY = struct.Struct(">QI")  # index of the last command, number
-_APPLIED = struct.Struct(">BQQ")  # version, index, term
-_REACHED = struct.Struct(">QB")  # next seq, length of the topic's name; then the name
+_ORDER = struct.Struct(">Q")  # This key holds the position of a message id, in the order in which the ids were added.
+_REMEMBERED = struct.Struct(">BIQQ")  # A message id's row holds the version, topic id, seq and Raft index, followed by the id.
+_ID_BLOCK = struct.Struct(">BQQQ")  # A block of ids holds the version, generation, since and until, followed by the rows.
+# A state's head holds the version, the last command's index, the Raft index, and its size in blocks and in bytes.
+_STATE = struct.Struct(">BQQIQ")
+_ROWS = struct.Struct(">BQ")  # If a state has rows, its table's position in `ROW_TABLES` and its row count follow `_STATE`.
+_BLOCK_KEY = struct.Struct(">QI")  # A block's key holds the index of the last command and the block's number.
+_APPLIED = struct.Struct(">BQQ")  # The row of the applied entry holds the version, the Raft index and the term.
+_REACHED = struct.Struct(">QB")  # Each entry holds a topic's next seq and the length of its name, followed by the name.
 
-ID_BYTES: Final = 32  # of each id in a block: digest (16), seq (8), Raft index (8)
+ID_BYTES: Final = 32  # Each id in a block takes this many bytes: 16 for the digest, 8 for the seq, and 8 for the Raft index.
 
 KEY_APPLIED: Final = b"applied"
 KEY_ROSTER: Final = b"roster"
@@ -43,7 +44,8 @@ KEY_SHARED: Final = b"shared state"
 KEY_REACHED: Final = b"reached"
 
 ROW_TABLES: Final = ("rows 0", "rows 1")
-KEY_TABLES: Final = {"rows 0": "copied keys 0", "rows 1": "copied keys 1"}  # see `copied_keys`
+# Each table of rows has a table with copies of its keys (see `copied_keys`).
+KEY_TABLES: Final = {"rows 0": "copied keys 0", "rows 1": "copied keys 1"}
 
 batch_key = _BATCH_KEY.pack
 order_key = _ORDER.pack

@@ -85,8 +85,10 @@ from coterie.actors.buffer.format import (
 from coterie.actors.buffer.lmdb_storage import RowTables
 from coterie.actors.buffer.storage import Storage
 from coterie.actors.disk import lmdb_search
-from coterie.actors.disk.lmdb_env import META, Layout, LmdbEnvironment, LmdbStore, seal
+from coterie.actors.disk.lmdb_env import LmdbEnvironment
+from coterie.actors.disk.lmdb_format import META, Layout, seal
 from coterie.actors.disk.lmdb_meta import Reach
+from coterie.actors.disk.lmdb_store import LmdbStore
 from coterie.actors.disk.removal import remove_what_fits
 from coterie.actors.errors import DiskFull
 from coterie.proto.command import COMMANDS_TOPIC, STATE_TOPIC
@@ -97,7 +99,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-MOST_RECENT: Final = 1024  # topics whose position stays in memory after a write
+MOST_RECENT: Final = 1024  # The positions of this many topics stay in memory after a write.
 
 LAYOUT: Final = Layout(
     kind="coterie replication buffer",
@@ -114,9 +116,9 @@ LAYOUT: Final = Layout(
     ),
 )
 
-STEP_BLOCKS: Final = 8  # of a large state, in one transaction
+STEP_BLOCKS: Final = 8  # One transaction writes this many blocks of a large state.
 
-# The handlers' states: {command channel: (key of the head, table of the blocks)}.
+# This maps each command channel to the key of its state's head and the table of its state's blocks.
 STATES: Final = {COMMANDS_TOPIC: (KEY_STATE, "blocks"), STATE_TOPIC: (KEY_SHARED, "shared")}
 
 
@@ -124,12 +126,12 @@ STATES: Final = {COMMANDS_TOPIC: (KEY_STATE, "blocks"), STATE_TOPIC: (KEY_SHARED
 class _Mirror:
     """The content that is also kept in memory, as of the last transaction."""
 
-    size: int = 0  # bytes of all retained batches
+    size: int = 0  # This is the size of all retained batches, in bytes.
     applied: tuple[int, int] = (0, 0)
     states: dict[str, StateHead] = attrs.field(factory=dict)
     window: OrderedDict[bytes, int] = attrs.field(factory=OrderedDict)
     next_order: int = 1
-    id_blocks: deque[tuple[int, int]] = attrs.field(factory=deque)  # (generation, position) of each block
+    id_blocks: deque[tuple[int, int]] = attrs.field(factory=deque)  # Each item is the (generation, position) of one block.
 
 
 class LmdbBuffer(LmdbStore):
@@ -144,7 +146,7 @@ class LmdbBuffer(LmdbStore):
         )
         self._mirror = _Mirror()
         self._rows = RowTables(environment)
-        # The topics of the latest writes. Replaced and never changed, so that any thread may read it.
+        # This dict holds the topics of the latest writes. It is replaced and never changed, so that any thread may read it.
         self._recent: dict[str, TopicState] = {}
 
     def _load(self) -> None:
@@ -282,7 +284,7 @@ class LmdbBuffer(LmdbStore):
         stored, write = self.state_head(channel), self._environment.write
         head, blocks, count = check_state(stored, new), iter(new.blocks), 0
         try:
-            write(partial(self._drop_other_blocks, channel, stored))  # a crash may have left others
+            write(partial(self._drop_other_blocks, channel, stored))  # A crash may have left blocks of another state.
             while some := list(islice(blocks, STEP_BLOCKS)):
                 if new.storage is None:
                     self._environment.require_room(sum(map(len, some)), head.size)
@@ -386,14 +388,15 @@ class LmdbBuffer(LmdbStore):
             yield batch
         if seq == next_seq:
             return
-        key, value = cursor.item()  # empty after the last row
+        key, value = cursor.item()  # The key and the value are empty after the last row.
         if key:
             found_id, first_seq = unpack_batch_key(key)
             if found_id == topic_id:  # If the row is damaged, this raises the reason.
                 self._environment.unpack(
                     f"topic {topic!r}: the batch at seq {first_seq}", key, value, partial(unpack_batch, topic, first_seq)
                 )
-            self._environment.unpack(f"the batch after those of topic {topic!r}", key, value, len)  # its key may be damaged
+            # The missing batch may be this row, with a damaged key.
+            self._environment.unpack(f"the batch after those of topic {topic!r}", key, value, len)
         raise self._environment.damaged(f"topic {topic!r}: the batch of seq {seq} is missing, it")
 
     def _reached(self, transaction: Transaction, applied: int) -> dict[str, int] | None:
@@ -459,7 +462,7 @@ class _Writer:
     def __init__(self, buffer: LmdbBuffer, transaction: Transaction, change: BufferWrite, most_trimmed: int) -> None:
         self._buffer, self._transaction, self._change = buffer, transaction, change
         self._mirror = buffer._mirror
-        self._topics = transaction.stat(buffer._topics)["entries"]  # topics are never removed
+        self._topics = transaction.stat(buffer._topics)["entries"]  # Topics are never removed, so their count only grows.
         self._ids: dict[str, int] = {}
         self.states: dict[str, TopicState] = {}
         self._before: dict[str, TopicState] = {}
@@ -505,7 +508,7 @@ class _Writer:
         # LMDB never writes the pages of a value that its own transaction removes. They stay as holes in the file, which count as free
         # although a full disk can't write them. So the new batches of a topic with a trim are put after it.
         held: dict[str, deque[StoredBatch]] = {trim[0]: deque() for trim in change.trim}
-        rows = self._transaction.cursor(db=self._buffer._batches)  # it stays on its page, which saves a search for each batch
+        rows = self._transaction.cursor(db=self._buffer._batches)  # A cursor stays on its page, which saves a search for each batch.
         for topic, batches in groupby(change.batches, itemgetter(0)):
             appended.add(topic)
             if topic in held:
@@ -537,7 +540,7 @@ class _Writer:
         for batch in batches:
             _, seq, count, _, data = batch
             if seq != next_seq or count < 1:
-                extended(TopicState(next_seq), batch)  # raises the reason
+                extended(TopicState(next_seq), batch)  # This call raises an error that says why the batch doesn't fit.
             next_seq += count
             number += 1
             size += len(data)
@@ -550,7 +553,7 @@ class _Writer:
         state = self.states[topic]
         if not state.batches:
             return
-        changed = list(blanked(self._retained(topic, state), self._erasures[topic]))  # the read ends before the rows change
+        changed = list(blanked(self._retained(topic, state), self._erasures[topic]))  # The list ends the read before the rows change.
         for key, value in sealed_batches(self._id(topic), (batch for batch, _ in changed)):
             self._transaction.put(key, value, db=self._buffer._batches)
         self.states[topic] = state._replace(size=state.size - sum(lost for _, lost in changed))

@@ -21,7 +21,8 @@ from coterie.actors.buffer.format import KEY_SHARED, KEY_TABLES, ROW_TABLES, Row
 from coterie.actors.buffer.page_filling import put_rows
 from coterie.actors.buffer.storage import Row
 from coterie.actors.disk import lmdb_search
-from coterie.actors.disk.lmdb_env import DATA_FILE, META, LmdbEnvironment, seal
+from coterie.actors.disk.lmdb_env import LmdbEnvironment
+from coterie.actors.disk.lmdb_format import DATA_FILE, META, seal
 from coterie.actors.disk.lmdb_meta import Headers
 from coterie.actors.errors import DiskFull, Overloaded, StorageError
 from coterie.proto.formats import FORMAT_8, FORMAT_9, FORMAT_10, FORMAT_13
@@ -31,11 +32,11 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-FILL_BYTES: Final = 2 << 20  # of one transaction of `fill`
-SWEEP_ROWS: Final = 2048  # deleted in one transaction. Dropping a whole table reads it, which would stop all other writes
+FILL_BYTES: Final = 2 << 20  # `fill` writes about this many bytes in one transaction.
+SWEEP_ROWS: Final = 2048  # One transaction deletes this many rows. Dropping a whole table reads it, which would stop all other writes.
 COPY_ROWS: Final = 2048  # One transaction copies the keys of this many rows of an earlier format.
-SWEEP_PAUSE: Final = 0.001  # seconds between two of them, so that other writes get the lock
-ROW_OVERHEAD: Final = 100  # bytes that a row counts besides its key and value, for its Python objects
+SWEEP_PAUSE: Final = 0.001  # A sweep pauses for this many seconds between transactions, so that other writes get the lock.
+ROW_OVERHEAD: Final = 100  # A row counts this many bytes for its Python objects, besides its key and value.
 
 
 class RowTables:
@@ -43,15 +44,15 @@ class RowTables:
 
     def __init__(self, environment: LmdbEnvironment) -> None:
         self._environment = environment
-        self._lock = threading.RLock()  # held while a table changes its role, and during a commit
+        self._lock = threading.RLock()  # This lock is held while a table changes its role, and during a commit.
         self.current: str | None = None
         self.has_uncopied = False  # This is true while the current table has rows whose keys `copy_earlier` should copy.
-        self.on_uncopied: Callable[[], object] = lambda: None  # It is called after each commit that leaves such rows.
-        self._sweeping = threading.Lock()  # held by the thread of `sweep_soon`
+        self.on_uncopied: Callable[[], object] = lambda: None  # This callback runs after each commit that leaves rows with uncopied keys.
+        self._sweeping = threading.Lock()  # The thread that `sweep_soon` starts holds this lock.
         self._yielding: LmdbStorage | None = None
-        self._index = 0  # the last command of the stored state
+        self._index = 0  # This is the index of the last command in the stored state.
         self._open: set[LmdbStorage] = set()
-        self._used: dict[str, LmdbStorage | None] = {}  # the tables that may have rows, each with the storage that opened it last
+        self._used: dict[str, LmdbStorage | None] = {}  # This maps each table that may have rows to the storage that opened it last.
         # Up to 0.10.0, a large commit that was cut off left a head that names no table. These tables may have the rows of that state, so
         # they stay for `coterie recover` until `new` needs their place.
         self._unnamed: set[str] = set()
@@ -117,7 +118,7 @@ class RowTables:
     def sweep_soon(self) -> None:
         """Let another thread delete the unused rows."""
         if self._unused() and self._sweeping.acquire(blocking=False):
-            with suppress(RuntimeError):  # Python is exiting
+            with suppress(RuntimeError):  # No thread can start while Python is exiting.
                 threading.Thread(target=self._sweep_quietly, name="delete replaced rows", daemon=True).start()
 
     @contextmanager
@@ -191,8 +192,8 @@ class RowTables:
         """Return the format that the rows need. Their lowest keys tell it."""
         cursor = transaction.cursor(db=self._environment.database(table))
         letter = bytes(cursor.key()[:1]) if cursor.first() else b""
-        if letter != b"A":  # that table has one row for each format from 10 on
-            return FORMAT_9 if letter.isupper() else FORMAT_8  # only the tables of actors have capitals
+        if letter != b"A":  # The table with the prefix "A" has one row for each format from 10 on.
+            return FORMAT_9 if letter.isupper() else FORMAT_8  # Only the tables of actors have capital letters as prefixes.
         form = FORMAT_10
         while cursor.next() and cursor.key()[:1] == b"A":
             form += 1
@@ -203,13 +204,13 @@ class RowTables:
         while self._unused():
             with self._lock:
                 for table in self._unused():
-                    self._used[table] = None  # its last storage can't become current now
+                    self._used[table] = None  # From here on, the table's last storage can't become current.
                     if not self._environment.write(partial(self._delete_some, table)):
                         del self._used[table]
             time.sleep(SWEEP_PAUSE)
 
     def _sweep_quietly(self) -> None:
-        with suppress(DiskFull, StorageError):  # the buffer's next write tries again, or reports the failure
+        with suppress(DiskFull, StorageError):  # The buffer's next write tries again, or reports the failure.
             self.sweep()
         self._sweeping.release()
 
@@ -218,7 +219,8 @@ class RowTables:
 
     def _delete_some(self, table: str, transaction: Transaction) -> int:
         """Delete the first rows of a table. Returns how many are left."""
-        first = KEY_TABLES[table] if self._count(transaction, KEY_TABLES[table]) else table  # no copy may outlast its row
+        # The copies of the keys are deleted first, because no copy may outlast its row.
+        first = KEY_TABLES[table] if self._count(transaction, KEY_TABLES[table]) else table
         cursor = transaction.cursor(self._environment.database(first))
         cursor.first()
         for _ in range(min(SWEEP_ROWS, self._count(transaction, first))):
@@ -237,7 +239,7 @@ class _Read:
 
     def __init__(self, environment: LmdbEnvironment) -> None:
         self.lock = threading.Lock()
-        self.rows: CopiedRows | None = None  # The first use sets it.
+        self.rows: CopiedRows | None = None  # The first use of this read sets `rows`.
         self._context = ExitStack()
         with self.lock:
             self.transaction: Transaction | None = self._context.enter_context(environment.read(self.end))
@@ -258,7 +260,7 @@ class LmdbStorage:
         self.burst = 0.0
         self._database = environment.database(table)
         self._read: _Read | None = None
-        self._filled = 0  # bytes
+        self._filled = 0  # This counts the bytes that `fill` has stored.
         self._closed = False
 
     @property
@@ -310,7 +312,7 @@ class LmdbStorage:
         self._environment.write(partial(self._put, sealed))
 
     def _put(self, sealed: list[Row], transaction: Transaction) -> None:
-        self._check_open()  # under the write lock, since the table of a closed storage may have a new owner
+        self._check_open()  # The check runs under the write lock, since the table of a closed storage may have a new owner.
         _, added = transaction.cursor(self._database).putmulti(sealed, append=True)
         if added != len(sealed):
             raise ValueError("the keys of the rows don't rise")

@@ -53,10 +53,12 @@ class MemoryBuffer:
         self._deleting: dict[str, int] = {}
         self._mark: bytes | None = None
         self._reached: Mapping[str, int] | None = None
-        self._states: dict[str, tuple[StateHead, list[bytes]]] = {}  # {command channel: (head, blocks)}
+        # This maps each command channel to the head and the blocks of its state.
+        self._states: dict[str, tuple[StateHead, list[bytes]]] = {}
         self._storage: MemoryStorage | None = None
         self._results: dict[int, bytes] = {}
-        self._window: OrderedDict[bytes, KnownMessageId] = OrderedDict()  # unlike dict, it removes its first item in constant time
+        # Unlike a dict, an OrderedDict removes its first item in constant time.
+        self._window: OrderedDict[bytes, KnownMessageId] = OrderedDict()
         self._id_blocks: list[IdBlock] = []
         self._lock = threading.Lock()
 

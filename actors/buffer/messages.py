@@ -23,7 +23,8 @@ class NewBatch(NamedTuple):
 
     topic: str
     first_seq: int
-    index: int  # type: ignore[assignment]  # the Raft index; tuple.index() is never wanted here
+    # This field holds the Raft index. It hides `tuple.index()`, which no caller needs.
+    index: int  # type: ignore[assignment]
     time: float
     records: list[Record]
     size: int

@@ -20,8 +20,8 @@ from coterie.proto.command import STATE_TOPIC
 @attrs.define(eq=False)
 class _Receiver:
     cursors: dict[str, int] = attrs.field(factory=dict)
-    default: int = 1  # the cursor of the other matching topics
-    until: float = math.inf  # the monotonic time at which it needs nothing
+    default: int = 1  # A matching topic that is not in `cursors` has this cursor.
+    until: float = math.inf  # From this monotonic time on, the receiver needs no records.
 
 
 @attrs.define
@@ -38,9 +38,9 @@ class ClusterNeeds:
     def __init__(self) -> None:
         self._receivers: dict[str, _Receiver] = {}
         self._by_topic: PatternIndex[_Receiver] = PatternIndex()
-        self._applied = 0  # the positions are those after this command
-        self._awaited = 0  # until they reach this command, all records are needed
-        # At most two. Only the second one takes further commands, so the first one ends even under steady load.
+        self._applied = 0  # The receivers' positions include the commands up to this index.
+        self._awaited = 0  # All records count as needed until `_applied` reaches this command index.
+        # This list has at most two items. Only the second takes further commands, so the first ends even under steady load.
         self._unconsidered: list[_Unconsidered] = []
 
     def await_command(self, command: int) -> None:

@@ -12,15 +12,16 @@ from itertools import groupby
 from typing import TYPE_CHECKING, Final
 
 from coterie.actors.buffer.storage import Row
-from coterie.actors.disk.lmdb_env import seal
+from coterie.actors.disk.lmdb_format import seal
 
 if TYPE_CHECKING:
     from lmdb import Cursor
 
-FEW_PER_PAGE: Final = range(mmap.PAGESIZE // 6, mmap.PAGESIZE // 2)  # bytes of rows of which two to five fit into a page
-HALF_PAGE: Final = mmap.PAGESIZE // 2 - 20  # bytes of a row of which two fill a page, with their headers
-LONG_RUN: Final = 16 * mmap.PAGESIZE  # bytes of small rows that are worth the page which `_end_page` may waste
-NUMBER_BYTES: Final = 8  # the keys of a run differ only in their last bytes
+# Two to five rows fit into a page if their size in bytes is in this range.
+FEW_PER_PAGE: Final = range(mmap.PAGESIZE // 6, mmap.PAGESIZE // 2)
+HALF_PAGE: Final = mmap.PAGESIZE // 2 - 20  # Two rows of this many bytes fill a page, together with their headers.
+LONG_RUN: Final = 16 * mmap.PAGESIZE  # A run with this many bytes of small rows is worth the page that `_end_page` may waste.
+NUMBER_BYTES: Final = 8  # The keys of a run differ only in this many final bytes.
 
 
 def put_rows(cursor: Cursor[bytes], rows: list[Row]) -> None:
@@ -30,7 +31,7 @@ def put_rows(cursor: Cursor[bytes], rows: list[Row]) -> None:
         run = list(group)
         end += len(run)
         if len(run) > 2 and _small_bytes(run) >= LONG_RUN:
-            start = end - len(run) + 1  # `_end_page` needs a row before its own
+            start = end - len(run) + 1  # `_end_page` needs a row before its own.
             cursor.putmulti(_with_next_keys(rows[done:start]))
             _end_page(cursor, run[-2][0], run[-1][0])
             done = start

@@ -10,7 +10,7 @@ from typing import Final, Generic, TypeVar
 
 T = TypeVar("T", bound=Hashable)
 
-MAX_CACHED: Final = 4096  # topics whose matches stay in memory
+MAX_CACHED: Final = 4096  # The matches of this many topics stay in memory.
 _WILDCARD: Final = re.compile(r"[*?\[\]]")
 
 
@@ -27,8 +27,8 @@ class PatternIndex(Generic[T]):
 
     def __init__(self) -> None:
         self._patterns: dict[T, str] = {}
-        self._groups: dict[tuple[str, str], dict[T, str]] = {}  # {(start, end): {item: pattern}}
-        self._shapes: Counter[tuple[int, int]] = Counter()  # {(length of the start, length of the end): number of items}
+        self._groups: dict[tuple[str, str], dict[T, str]] = {}  # This maps the literal (start, end) of patterns to {item: pattern}.
+        self._shapes: Counter[tuple[int, int]] = Counter()  # This counts the items for each (length of the start, length of the end).
         self._cached: dict[str, tuple[T, ...]] = {}
 
     def __len__(self) -> int:
@@ -51,7 +51,7 @@ class PatternIndex(Generic[T]):
         del self._groups[start, end][item]
         if not self._groups[start, end]:
             del self._groups[start, end]
-        self._shapes -= Counter({(len(start), len(end)): 1})  # also removes a shape without items
+        self._shapes -= Counter({(len(start), len(end)): 1})  # The subtraction also removes a shape that has no items left.
         self._cached.clear()
 
     def matching(self, topic: str) -> tuple[T, ...]:
@@ -69,7 +69,8 @@ class PatternIndex(Generic[T]):
 
 
 def _matches(topic: str, pattern: str) -> bool:
-    return topic == pattern if is_literal(pattern) else fnmatchcase(topic, pattern)  # `fnmatchcase` would compile each name
+    # Literal names skip `fnmatchcase`, which would compile each of them.
+    return topic == pattern if is_literal(pattern) else fnmatchcase(topic, pattern)
 
 
 def _literal_ends(pattern: str) -> tuple[str, str]:

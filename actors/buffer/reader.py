@@ -16,7 +16,7 @@ from coterie.actors.errors import StorageError
 from coterie.proto.errors import WireError
 from coterie.proto.record_batch import content_of, decode_batch, visible
 
-READ_BYTES: Final = 1 << 20  # a read ends with the batch that reaches this size
+READ_BYTES: Final = 1 << 20  # A read ends with the batch that brings it to this many bytes.
 READ_BATCHES: Final = 256
 
 
@@ -87,12 +87,12 @@ class Reader:
         return found
 
     def _read(self, most: int) -> list[StoredBatch]:
-        while True:  # retention may remove more records between two attempts
+        while True:  # Retention may remove more records between two attempts.
             try:
                 return self._buffer.read(self.topic, self.cursor, READ_BYTES, most)
             except Gap as gap:
                 if self._on_gap is not None:
-                    self._on_gap(gap.with_traceback(None))  # its frames hold one of LMDB's 126 slots for readers
+                    self._on_gap(gap.with_traceback(None))  # The traceback's frames would hold one of LMDB's 126 slots for readers.
                 self.cursor = gap.first_retained
 
 
@@ -117,6 +117,6 @@ def decoded(stored: StoredBatch) -> NewBatch:
     """Decode a batch from the buffer. Raises StorageError."""
     try:
         batch = decode_batch(stored.data)
-    except WireError as error:  # the batch was valid when it was stored
+    except WireError as error:  # The batch was valid when it was stored, so the storage is damaged.
         raise StorageError(f"the buffer's batch {stored.topic!r} seq {stored.first_seq} is damaged: {error}. {REPLACE}") from None
     return NewBatch(stored.topic, stored.first_seq, stored.index, batch.time / 1000, batch.records, len(stored.data))

@@ -42,7 +42,8 @@ from coterie.proto.state_rows import RowsDecoder
 from coterie.proto.topic_command import decode_rules
 
 _DOCUMENTS: Final[dict[int, Callable[[bytes], object]]] = {ROSTER: decode_document, RETENTION: decode_rules}
-STATE_FRAMES: Final = {COMMANDS_TOPIC: (STATE, BLOCK), STATE_TOPIC: (SHARED_STATE, SHARED_BLOCK)}  # {command channel: kinds of its frames}
+# This maps each command channel to the frame kinds of its state's head and blocks.
+STATE_FRAMES: Final = {COMMANDS_TOPIC: (STATE, BLOCK), STATE_TOPIC: (SHARED_STATE, SHARED_BLOCK)}
 CHANNEL_OF: Final = {kind: channel for channel, kinds in STATE_FRAMES.items() for kind in kinds}
 
 
@@ -57,10 +58,10 @@ class Content(NamedTuple):
     topics: dict[str, tuple[int, int]]
     ids: list[KnownMessageId]
     roster: bytes | None
-    states: Mapping[str, StateHead] = MappingProxyType({})  # by command channel
+    states: Mapping[str, StateHead] = MappingProxyType({})  # This maps each command channel to the head of its state.
     id_blocks: Sequence[IdBlock] = ()
     retention: bytes | None = None
-    rows: int | None = None  # of the shared state. None if it has no storage
+    rows: int | None = None  # This is the number of rows in the shared state, or None if that state has no storage.
     batch_bytes: int = 0
 
     @property
@@ -170,7 +171,7 @@ class _Overlap:
     def __init__(self, buffer: ReplicationBuffer) -> None:
         self._buffer = buffer
         self._unlisted = {topic: stored for topic, stored in buffer.load().topics.items() if stored.batches}
-        self._expected: dict[str, tuple[int, int]] = {}  # {topic: (seq, hash of our batch with that record)}
+        self._expected: dict[str, tuple[int, int]] = {}  # This maps a topic to a seq and the hash of our batch with that record.
 
     def topic(self, topic: str, next_seq: int, applied: int) -> None:
         """Check the end of a topic in a snapshot that ends with the entry `applied`."""

@@ -18,17 +18,17 @@ from pathlib import Path
 from typing import IO, Any, Final
 
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
-from coterie.actors.disk.lmdb_env import Identity
+from coterie.actors.disk.lmdb_format import Identity
 from coterie.actors.errors import Overloaded
 from coterie.actors.host_process import green
 
-START_PATIENCE: Final = 30.0  # seconds for the child's imports
-OPEN_PATIENCE: Final = 5.0  # seconds for which the buffer's writes may wait for the child
-CHECK_EVERY: Final = 0.05  # seconds
+START_PATIENCE: Final = 30.0  # The child process has this many seconds for its imports.
+OPEN_PATIENCE: Final = 5.0  # The buffer's writes may wait this many seconds for the child process.
+CHECK_EVERY: Final = 0.05  # The node checks on the child process at this interval, in seconds.
 
 _MAIN: Final = "import sys; sys.path[:] = {path!r}; from {module} import {name} as work; from {own} import serve; serve(work)"
 
-# (buffer, file, begun, arguments). It calls `begun` inside its last read transaction.
+# The child's function takes (buffer, file, begun, arguments). It calls `begun` inside its last read transaction.
 Work = Callable[[LmdbBuffer, IO[bytes], Callable[[], object], list[Any]], object]
 
 
@@ -88,7 +88,7 @@ def _expect(child: socket.socket, seconds: float) -> None:
 def serve(work: Work) -> None:
     """Run in the child. Its standard input is a socket to the node."""
     path, identity, descriptor, arguments = json.loads(sys.argv[1])
-    os.set_blocking(0, True)  # the application may have set a default timeout for its sockets
+    os.set_blocking(0, True)  # The application may have set a default timeout, which makes its sockets non-blocking.
     os.write(0, b".")
     if not os.read(0, 1):
         return

@@ -44,7 +44,7 @@ from coterie.actors.buffer.snapshot_check import CHANNEL_OF, STATE_FRAMES, Batch
 from coterie.actors.buffer.snapshot_process import NoChild, write_in_child
 from coterie.actors.buffer.storage import Storage
 from coterie.actors.disk.flush import SYNC_BYTES
-from coterie.actors.disk.lmdb_env import DATA_FILE, Damaged
+from coterie.actors.disk.lmdb_format import DATA_FILE, Damaged
 from coterie.actors.errors import CoterieError, DiskFull, Overloaded, StorageError
 from coterie.actors.raft.messages import RaftSnapshot
 from coterie.actors.reserve import is_small, spare
@@ -72,18 +72,19 @@ from coterie.proto.snapshot import (
 from coterie.proto.state_rows import Announced, encode_rows
 from coterie.transport.logs import Log
 
-LOOK_BYTES: Final = 8 << 20  # the free disk space is checked after so many bytes of a streamed snapshot
+LOOK_BYTES: Final = 8 << 20  # The free disk space is checked after this many bytes of a streamed snapshot.
 # `restore_arriving` leaves out a larger handler state, since it would have to keep the state in memory.
 STATE_BYTES: Final = 64 << 20
-STEP_BYTES: Final = 4 << 20  # bytes of batches in one transaction while a snapshot arrives
-AT_ONCE_BYTES: Final = 16 << 20  # `restore` takes steps for more bytes of batches, since LMDB keeps a transaction in memory
-CHILD_BYTES: Final = 4 << 20  # a child process writes a larger snapshot
-FILE_SHARE: Final = 0.75  # of the space above the reserve that a snapshot's file may take. The rest is for the writes meanwhile
-STREAM_PATIENCE: Final = 60.0  # seconds for the receiver of a streamed snapshot, and one more for each `STREAM_RATE` bytes
+STEP_BYTES: Final = 4 << 20  # While a snapshot arrives, one transaction stores this many bytes of batches.
+# Above this many bytes of batches, `restore` uses several transactions, since LMDB keeps a transaction in memory.
+AT_ONCE_BYTES: Final = 16 << 20
+CHILD_BYTES: Final = 4 << 20  # A child process writes any snapshot of more than this many bytes.
+FILE_SHARE: Final = 0.75  # A snapshot's file may take this share of the space above the reserve. The rest is for concurrent writes.
+STREAM_PATIENCE: Final = 60.0  # The receiver of a streamed snapshot gets this many seconds, plus one second for each `STREAM_RATE` bytes.
 STREAM_RATE: Final = 1 << 20
-WATCH_EVERY: Final = 0.1  # seconds between two checks of a streamed snapshot
+WATCH_EVERY: Final = 0.1  # A streamed snapshot is checked at this interval, in seconds.
 
-# Returns the first record of a topic that any handler needs. The buffer itself has only the cursors of the main handler.
+# This function returns the first record of a topic that any handler needs. The buffer itself has only the cursors of the main handler.
 Unhandled = Callable[[str, TopicState], int]
 
 
@@ -91,8 +92,9 @@ class Extent(StrEnum):
     """The content of a snapshot."""
 
     WHOLE = "whole"
-    BACKUP = "backup"  # without the commands that the stored shared state contains. They have the data of deleted tasks and keys
-    SHARED = "shared"  # only the shared state
+    # A backup omits the commands that the stored shared state covers. Those commands have the data of deleted tasks and keys.
+    BACKUP = "backup"
+    SHARED = "shared"  # The snapshot contains only the shared state.
 
 
 def dump(buffer: ReplicationBuffer, out: IO[bytes], room: int | None = None, extent: Extent = Extent.WHOLE) -> tuple[int, int]:
@@ -150,7 +152,7 @@ def _first_needed(buffer: ReplicationBuffer) -> int:
         return 0
     try:
         found = buffer.read(STATE_TOPIC, head.index + 1, 1, 1)
-    except Gap:  # a newer state has just replaced it, and the buffer has dropped those commands itself
+    except Gap:  # A newer state has just replaced this one, and the buffer has dropped those commands itself.
         return 0
     return found[0].first_seq if found else head.index + 1
 
@@ -199,13 +201,13 @@ class Streamed(io.RawIOBase):
             try:
                 frozen = self._reading.enter_context(_view(buffer, extent, self._end))
                 self.applied = frozen.state.applied
-                self.size = sum(map(len, _checked(_pieces(frozen), check)))  # the receiver needs the size before the content
+                self.size = sum(map(len, _checked(_pieces(frozen), check)))  # The receiver needs the size before the content.
             except BaseException:
                 self._reading.close()
                 raise
             self._pieces = _pieces(frozen)
         self._left = memoryview(b"")
-        self._unchecked = 0  # bytes read since the last check of the disk
+        self._unchecked = 0  # This counts the bytes read since the last check of the disk.
 
     def readable(self) -> bool:
         return True
@@ -321,7 +323,7 @@ def _last_frames(frozen: Frozen) -> Iterator[bytes]:
         yield encode_frame(RETENTION, state.retention)
     for channel, head in state.states.items():
         kind_of_head, kind_of_block = STATE_FRAMES[channel]
-        if channel != STATE_TOPIC or frozen.rows is None:  # otherwise the head has preceded the rows
+        if channel != STATE_TOPIC or frozen.rows is None:  # The head of a shared state with rows has already been sent before those rows.
             yield encode_frame(kind_of_head, *head)
         for block in frozen.blocks[channel]:
             yield encode_frame(kind_of_block, block)
@@ -475,7 +477,7 @@ def _restore_arriving(
     new_topics: dict[str, tuple[int, int]] = {}
     known: dict[str, int] = {}
     batches: list[StoredBatch] = []
-    blocks: dict[str, list[bytes]] = {}  # of the states that are kept, by command channel
+    blocks: dict[str, list[bytes]] = {}  # This maps each command channel whose state is kept to that state's blocks.
     size = 0
     for kind, values in snapshot.read_runs(stream):
         checked.take(kind, values)
@@ -655,7 +657,7 @@ def _next_seq_at(buffer: ReplicationBuffer, topic: str, stored: TopicState, inde
         return next_seq_at(buffer, topic, stored, index) if stored.next_seq else 1
     except Damaged:
         raise
-    except StorageError as error:  # only later records from a stream are retained: refuse the snapshot
+    except StorageError as error:  # Only later records from a stream are retained, so the node refuses the snapshot.
         raise WireError(str(error)) from error
 
 
@@ -672,7 +674,8 @@ class StateTransfer:
     def __init__(self, node: str, buffer: ReplicationBuffer, directory: Path | None, lacks_room: Callable[[], bool]) -> None:
         self._node, self._buffer, self._directory, self._lacks_room = node, buffer, directory, lacks_room
         self._log = Log(f"coterie.{node}.buffer", node, "buffer")
-        self.is_odd: Callable[[], bool] = lambda: False  # whether the shared state differs, so that no other node may get it
+        # This callback says whether the shared state differs from the other nodes' copies. If so, no other node may get it.
+        self.is_odd: Callable[[], bool] = lambda: False
 
     def take(self, foreign: bool, reply: LightFuture, extent: Extent = Extent.WHOLE) -> None:
         """Answer with a `RaftSnapshot`. Any thread may call this.
@@ -716,7 +719,7 @@ class StateTransfer:
                 content.seek(0)
                 index, term = next(snapshot.read(content)).values
                 content.seek(0)
-                undo.pop_all()  # the receiver closes it
+                undo.pop_all()  # The receiver closes the file.
                 return RaftSnapshot(index, term, content, size, False)
         except OSError as error:
             if error.errno != errno.ENOSPC:
@@ -744,7 +747,7 @@ class StateTransfer:
             except NoChild as error:
                 self._log.info("writing a snapshot without a child process: %s", error)
                 out.truncate(0)
-                out.seek(0, io.SEEK_END)  # the child has moved the position, which `out` doesn't know
+                out.seek(0, io.SEEK_END)  # The child process has moved the file position, which `out` doesn't know.
             else:
                 return
         with _view(buffer, extent) as frozen:
@@ -775,6 +778,6 @@ class _GrowthCheck:
 
     def __call__(self) -> None:
         path = self._path
-        with suppress(FileNotFoundError):  # the supervisor reports that
+        with suppress(FileNotFoundError):  # The supervisor reports a missing data file.
             if path is not None and spare(path) < 0 and not is_small(path, (path / DATA_FILE).stat().st_size - self._before):
                 raise Overloaded("the snapshot ended early, because the disk was filling up; free space on it")

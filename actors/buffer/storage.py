@@ -12,12 +12,12 @@ from typing import Final, Protocol
 
 from sortedcontainers import SortedDict
 
-MAX_ROW_KEY: Final = 511  # bytes, as in LMDB
-RANGE_BYTES: Final = 256 << 10  # a range ends with the value that reaches this size
-AFTER_ALL: Final = b"\xff"  # no key begins with this byte
+MAX_ROW_KEY: Final = 511  # A key has at most this many bytes, as in LMDB.
+RANGE_BYTES: Final = 256 << 10  # A range ends with the value that brings it to this many bytes.
+AFTER_ALL: Final = b"\xff"  # No key begins with this byte.
 
-Row = tuple[bytes, bytes]  # a key and its value, which may be empty
-RowChange = tuple[bytes, bytes | None]  # None deletes the key, which may be absent
+Row = tuple[bytes, bytes]  # A row is a key and its value. The value may be empty.
+RowChange = tuple[bytes, bytes | None]  # A value of None deletes the key, which may be absent.
 
 
 class Storage(Protocol):
@@ -26,7 +26,7 @@ class Storage(Protocol):
     The rows stay readable until `close`, even if a snapshot replaces them in the buffer. All methods may raise StorageError.
     """
 
-    burst: float  # seconds for which its last commit has occupied the disk
+    burst: float  # The last commit occupied the disk for this many seconds.
 
     @property
     def current(self) -> bool:

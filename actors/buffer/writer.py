@@ -65,21 +65,22 @@ from coterie.proto.record_batch import time_of
 from coterie.proto.topic_command import decode_rules
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 
-MOST_ROWS: Final = 1 << 16  # bytes of message ids in one record
-PASS_TOPICS: Final = 1000  # topics that a retention pass checks before the actor handles other messages
-PASS_PAUSE: Final = 1.0  # shortest pause between two passes, in seconds
-PASS_SHARE: Final = 20  # the pause is at least this many times as long as a pass
-FIRST_PASS: Final = 5.0  # seconds after the node's start. The first pass begins then, or as soon as a handler is registered
-# Seconds for which unhandled records wait for a new handler, after the node's start or the end of its handler.
+MOST_ROWS: Final = 1 << 16  # One record holds at most this many bytes of message ids.
+PASS_TOPICS: Final = 1000  # A retention pass checks this many topics before the actor handles other messages.
+PASS_PAUSE: Final = 1.0  # The pause between two retention passes lasts at least this many seconds.
+PASS_SHARE: Final = 20  # The pause after a pass is at least this many times as long as the pass.
+FIRST_PASS: Final = 5.0  # The first pass begins this many seconds after the node's start, or as soon as a handler is registered.
+# Unhandled records wait this many seconds for a new handler, after the node's start or the end of its handler.
 HANDLER_PATIENCE: Final = 60.0
-ROOM_PAUSE: Final = 1.0  # seconds between two checks of the free disk space while unhandled records are kept beyond the limits
+ROOM_PAUSE: Final = 1.0  # While unhandled records are kept beyond the limits, the free disk space is checked at this interval, in seconds.
 # A transaction costs as much as hundreds of records. Both limits also bound the records that a handler gets again after a crash.
-MOST_GAPS: Final = 10  # for which a trickle of records is collected
-TRICKLE: Final = 64  # records; with more, or with as many KiB, the writer waits for no further gap
-STATE_TRICKLE: Final = 4 << 20  # bytes, if all are commands of the shared state, which no handler gets again after a crash
-FULL_PAUSE: Final = 0.1  # seconds before the next attempt to write to a full disk
-COVERED_SHARE: Final = 16  # without streams, commands that the stored shared state covers get 1/16 of a topic's bytes
-TOTAL_GOAL: Final = 0.95  # a pass shrinks all topics together to this share of their limit, so that not every write starts a pass
+MOST_GAPS: Final = 10  # The writer collects a trickle of records for at most this many gaps (pauses before a write).
+TRICKLE: Final = 64  # With more than this many records, or as many KiB, the writer waits for no further gap.
+# This limit in bytes applies if all records are commands of the shared state, which no handler gets again after a crash.
+STATE_TRICKLE: Final = 4 << 20
+FULL_PAUSE: Final = 0.1  # The writer waits this many seconds before it retries a write to a full disk.
+COVERED_SHARE: Final = 16  # Without streams, commands that the stored shared state covers get 1/16 of a topic's bytes.
+TOTAL_GOAL: Final = 0.95  # A pass shrinks all topics together to this share of their limit, so that not every write starts a pass.
 
 
 BufferWriterMessage = (
@@ -168,27 +169,29 @@ class BufferWriter(Actor[BufferWriterMessage]):
         super().__init__(node, on_crash)
         self._buffer, self._on_stored, self._gap = buffer, on_stored, gap
         self._retention, self._wall = retention or RetentionPolicy(), wall
-        self._rest_until = time.monotonic() + FIRST_PASS  # no pass begins before this time
-        self._pass_at: float | None = self._rest_until  # when the next pass begins or the present one continues
-        self._pass_after: str | None = None  # the last topic that the pass has checked. None: no pass is under way
+        self._rest_until = time.monotonic() + FIRST_PASS  # No retention pass begins before this monotonic time.
+        self._pass_at: float | None = self._rest_until  # At this monotonic time, the next pass begins or the current one continues.
+        self._pass_after: str | None = None  # This is the last topic that the pass has checked, or None if no pass is under way.
         self._pass_size, self._pass_took = UNBOUNDED, 0.0
         self._metrics = metrics or BufferMetrics()
         had_handler = any(topic.cursor > 1 for name, topic in state.topics.items() if name != STATE_TOPIC)
-        # Monotonic time until which unhandled records are kept. math.inf while a handler is registered.
+        # Unhandled records are kept until this monotonic time. It is math.inf while a handler is registered.
         self._handler_until = time.monotonic() + HANDLER_PATIENCE if had_handler else 0.0
-        self._others: dict[str, _Other] = {}  # additional handlers, by name
+        self._others: dict[str, _Other] = {}  # This dict holds the additional handlers by name.
         self._others_by_topic: PatternIndex[_Other] = PatternIndex()
         self._needs = ClusterNeeds()
-        self._kept_for_cluster = False  # whether a pass may remove something once those needs change
-        self._left_by_snapshot: dict[str, int] = {}  # {topic: seq}: the records below it only stay while somebody needs them
+        self._kept_for_cluster = False  # This is true if a pass may remove something once the cluster's needs change.
+        # This maps a topic to a seq. The records below that seq stay only while somebody needs them.
+        self._left_by_snapshot: dict[str, int] = {}
         self._lacks_room, self._short = lacks_room, False
-        self._look_at_room: float | None = None  # when to check the disk again. None: nothing is kept beyond the limits
+        # The disk is checked again at this monotonic time. It is None while nothing is kept beyond the limits.
+        self._look_at_room: float | None = None
         self._dropped = Repeats(FAILURES_EVERY)
-        self.cancelled = threading.Event()  # any thread may set it, to end the installation of snapshots
+        self.cancelled = threading.Event()  # Any thread may set this event, to end the installation of snapshots.
         self._streams = streams
         self._has_streamed = False
-        self._gaps = 0  # for which the present changes were collected
-        self._arrived = 0  # the batches that had arrived before the last of these gaps
+        self._gaps = 0  # The pending changes have been collected for this many gaps.
+        self._arrived = 0  # This many batches had arrived before the latest gap.
         self._batches: list[StoredBatch] = []
         self._moved: dict[str, int] = {}
         self._applied: tuple[int, int] | None = None
@@ -201,7 +204,8 @@ class BufferWriter(Actor[BufferWriterMessage]):
         self._dirty = False
         self._results: dict[int, bytes | None] = {}
         self._results_anew = False
-        self._holds = {channel: _first_hold(state, channel) for channel in CHANNELS}  # the first command that must be kept. None: none
+        # This maps each command channel to the first command that must be kept, or to None if there is none.
+        self._holds = {channel: _first_hold(state, channel) for channel in CHANNELS}
         self._begin(state, next_seqs)
 
     def _begin(self, state: BufferState, next_seqs: Mapping[str, int]) -> None:
@@ -210,7 +214,7 @@ class BufferWriter(Actor[BufferWriterMessage]):
         self._applied_stored, self._places_noted = state.applied[0], False
         self._needs.await_command(state.topics.get(STATE_TOPIC, TopicState()).next_seq - 1)
         self._set_rules(state.retention)
-        self._deleted = dict(state.deleting)  # topics whose records below that seq are being removed
+        self._deleted = dict(state.deleting)  # This maps a topic to the seq below which its records are being removed.
         self._deleted_stored = self._deleted
 
     def _set_rules(self, document: bytes | None) -> None:
@@ -282,9 +286,9 @@ class BufferWriter(Actor[BufferWriterMessage]):
 
     def flush(self) -> None:
         if self._dirty and (not self._gaps or self._trickles()):
-            time.sleep(self._gap)  # waiting on the inbox would wake this thread for each message, which would slow down publishing
+            time.sleep(self._gap)  # Waiting on the inbox would wake this thread for each message, which would slow down publishing.
             self._gaps, self._arrived = self._gaps + 1, len(self._batches)
-            self.wake_at(0.0)  # write after handling the messages that have arrived in the meantime
+            self.wake_at(0.0)  # The write follows after the actor has handled the messages that arrived during the gap.
             return
         if self._dirty:
             self._gaps = 0
@@ -299,14 +303,14 @@ class BufferWriter(Actor[BufferWriterMessage]):
                 self._look_at_room = now + ROOM_PAUSE
         if self._pass_at is not None and self._pass_at <= now:
             self._go_on_with_pass(now)
-        again = 0.0 if self._dirty else None  # a deletion may need several writes
+        again = 0.0 if self._dirty else None  # A deletion may need several writes.
         self.wake_at(min((when for when in (again, self._pass_at, self._look_at_room) if when is not None), default=None))
 
     def _trickles(self) -> bool:
         """Return whether a few records have just arrived, and may wait for more."""
         if self._gaps >= MOST_GAPS or len(self._batches) <= self._arrived or self._deleted or self._rules is not None or self._streams():
             return False
-        if self._results:  # the log doesn't have them, so a crash loses them
+        if self._results:  # The Raft log doesn't have the commands' results, so a crash would lose them.
             return False
         size = sum([len(batch.data) for batch in self._batches])
         if self._moved.keys() | {batch.topic for batch in self._batches} == {STATE_TOPIC}:
@@ -314,17 +318,17 @@ class BufferWriter(Actor[BufferWriterMessage]):
         return sum([batch.count for batch in self._batches]) <= TRICKLE and size <= TRICKLE << 10
 
     def on_stop(self) -> None:
-        self._write()  # if the disk is full, the node reads the changes from the log after its next start
+        self._write()  # If the disk is full, the node reads the changes from the log after its next start.
 
     def on_restart(self) -> None:
         raise RuntimeError("the buffer writer lost changes that were not stored yet; the node stops, because its buffer would have a gap")
 
     def _keep_state(self, message: KeepState) -> bool:
         stored = self._buffer.state_head(message.channel)
-        if stored is not None and stored.index > message.new.head.index:  # the leader's snapshot has overtaken it
+        if stored is not None and stored.index > message.new.head.index:  # The leader's snapshot has overtaken the new state.
             return False
         self._write_before_large()
-        if message.new.storage is None:  # changes of rows are bounded, and must go on so that a backlog can drain
+        if message.new.storage is None:  # Changes of rows skip this check. They are bounded, and must go on so that a backlog can drain.
             self._buffer.require_room(message.new.head.size)
         try:
             self._buffer.write(BufferWrite(states={message.channel: message.new}))
@@ -402,7 +406,7 @@ class BufferWriter(Actor[BufferWriterMessage]):
         # then undo the snapshot's last transaction. The buffer would be back at an older index, and the log would lack the entries from
         # there to the end of the snapshot.
         self._buffer.sync()
-        self._applied, self._roster, self._rules = None, None, None  # the snapshot contains them
+        self._applied, self._roster, self._rules = None, None, None  # The snapshot already contains these pending changes.
         self._entered, self._left = {}, {}
         self._id_blocks, self._first_generation = [], 0
         state = self._buffer.load()
@@ -429,7 +433,7 @@ class BufferWriter(Actor[BufferWriterMessage]):
         for topic, next_seq in message.next_seqs.items():
             if next_seq >= self._behind.get(topic, 0):
                 self._behind.pop(topic, None)
-        if message.applied is None:  # streamed batches: these topics are ahead of the state machine
+        if message.applied is None:  # These batches were streamed, so their topics are ahead of the state machine.
             for batch in message.batches:
                 self._behind[batch.topic] = batch.first_seq + batch.count
         else:
@@ -487,7 +491,7 @@ class BufferWriter(Actor[BufferWriterMessage]):
         batches = self._batches
         size = sum(len(batch.data) for batch in batches)
         fresh: list[StoredBatch] = []
-        # The positions of the topics after this write.
+        # `touched` holds the positions that the topics will have after this write.
         touched = self._buffer.states({*self._moved, *self._deleted, *(batch.topic for batch in batches)})
         for batch in batches:
             topic = touched[batch.topic]
@@ -525,12 +529,12 @@ class BufferWriter(Actor[BufferWriterMessage]):
         if self._left_by_snapshot.get(name, 0) > topic.first_seq:
             below = max(below, min(self._left_by_snapshot[name], self._needed(name, topic)))
         limit = self._covered_limit(kept.size) if name == STATE_TOPIC else None
-        if limit is not None:  # commands that the stored state covers only save other nodes a snapshot
+        if limit is not None:  # Commands that the stored state covers only save other nodes a snapshot, so they get less space.
             size = min(size, limit)
         if not topic.batches or (below <= topic.first_seq and topic.size <= size and not since):
             return None
         ceiling = self._ceiling(name, topic)
-        if limit is not None:  # the last command shows a node outside the quorum that it needs a snapshot
+        if limit is not None:  # The last command stays, since it shows a node outside the quorum that it needs a snapshot.
             ceiling = min(ceiling, topic.next_seq - 1)
         return Trim(name, min(below, ceiling), ceiling, size, since) if ceiling > topic.first_seq else None
 
@@ -576,7 +580,7 @@ class BufferWriter(Actor[BufferWriterMessage]):
             return False
         try:
             batch = self._buffer.read(name, cursor, 1, 1)[0]
-        except StorageError:  # this handler only continues after a repair
+        except StorageError:  # This handler can continue only after a repair.
             return False
         kept = self._retention.of(name)
         too_large = topic.size > kept.size or 0 < self._retention.total < self._buffer.size
@@ -647,7 +651,7 @@ class BufferWriter(Actor[BufferWriterMessage]):
         self._short = self._lacks_room()
         if self._pass_after is None:
             self._pass_after, self._pass_took, self._pass_size = "", 0.0, self._fair_size()
-            self._dirty = self._dirty or bool(self._deleted)  # continue deletions from before the restart
+            self._dirty = self._dirty or bool(self._deleted)  # Deletions from before the restart must continue.
         topics = self._buffer.topics(self._pass_after, PASS_TOPICS)
         trims = [trim for name, topic in topics if (trim := self._surplus(name, topic, self._pass_size, self._oldest(name, topic)))]
         try:
@@ -713,7 +717,7 @@ class BufferWriter(Actor[BufferWriterMessage]):
         try:
             more = self._change(change, touched)
         except DiskFull:
-            if trim:  # try the removals alone, since they free space
+            if trim:  # The removals may succeed alone, and they free space.
                 self._change(BufferWrite(trim=trim), touched)
             raise
         if more:

@@ -7,9 +7,9 @@ from typing import Final
 
 from coterie.actors.errors import CoterieError
 
-STALL: Final = 2.0  # seconds without progress after which a node that lacks commands counts as unable to apply them
-QUIET: Final = 1.0  # seconds without a command after which a node without a quorum has replayed all that it has
-PATIENCE: Final = 10.0  # seconds after the start for which commands count as replayed, if no leader says how many exist
+STALL: Final = 2.0  # After this many seconds without progress, a node that lacks commands counts as unable to apply them.
+QUIET: Final = 1.0  # After this many seconds without a command, a node without a quorum has replayed all that it has.
+PATIENCE: Final = 10.0  # If no leader says how many commands exist, commands count as replayed for this many seconds after the start.
 
 
 class CommandProgress:

@@ -40,20 +40,21 @@ from coterie.actors.runtime.futures import succeeded
 from coterie.proto.command import Command, encode_command
 from coterie.proto.record_batch import Record
 
-MAX_WAITING: Final = 65_536  # commands without an answer, for maps and for leases each. Commands that free may use as many again
+# Maps and leases may each have this many unanswered commands. Commands that free something may use as many again.
+MAX_WAITING: Final = 65_536
 MAX_WAITING_BYTES: Final = 128 << 20
-WINDOW: Final = 2048  # windowed commands that are proposed and not yet applied
+WINDOW: Final = 2048  # At most this many windowed commands are proposed and not yet applied.
 WINDOW_BYTES: Final = 4 << 20
-RETRY_MARGIN: Final = 0.1  # a request is not proposed again if it has fewer seconds left until its deadline
-EXPIRY_DELAY: Final = 0.2  # seconds to wait after the deadline for the publisher's error, which gives a better reason
+RETRY_MARGIN: Final = 0.1  # A request is not proposed again if it has fewer than this many seconds left until its deadline.
+EXPIRY_DELAY: Final = 0.2  # A late request waits this many seconds for the publisher's error, which gives a better reason.
 # A client sends a command to another node after two seconds. A first attempt that arrived much later could find its session forgotten.
-MOVING_FRESH: Final = 1.0  # seconds after a confirmed read for which a node proposes a client's command without catching up
-MOVING_ATTEMPT: Final = 1.0  # seconds for which that command may then wait for a leader
-TICK: Final = 0.05  # least seconds between two searches for late requests
-ASK_PAUSE: Final = 0.25  # seconds before a node that can't apply the log asks another one for an outcome, and between its questions
+MOVING_FRESH: Final = 1.0  # For this many seconds after a confirmed read, a node proposes a client's command without catching up.
+MOVING_ATTEMPT: Final = 1.0  # A client's command may then wait this many seconds for a leader.
+TICK: Final = 0.05  # At least this many seconds pass between two searches for late requests.
+ASK_PAUSE: Final = 0.25  # A node that can't apply the log waits this many seconds before each question to another node about an outcome.
 ASK_TIMEOUT: Final = 2.0
 
-Outcome = tuple[int, bytes | CoterieError]  # the index of a command, and its result or error
+Outcome = tuple[int, bytes | CoterieError]  # An outcome is the index of a command, and its result or error.
 
 
 class Request:
@@ -79,15 +80,14 @@ class Request:
         batch: Makes the answer from the last index and all outcomes. None: the request has one command, and gets Applied.
         headers: The trace headers of its record.
         forced: The leader must accept the request although the disks are below their reserve.
-        newer: It is among the first for tasks, so the leader must check that all members can read it.
         last: The index of its last command, 0 until the publisher has reported it.
         unknown: An earlier error after which the log may still contain the commands.
         checked: The node has just caught up, and the log lacks the commands.
         refusal: Why the request of a client waits for that check.
     """
 
-    done = False  # for the publisher: every error is of interest
-    proposed = forced = newer = checked = moves = continues = has_room = windowed = is_portable = False
+    done = False  # The publisher reads `done`. It stays false, because every error is of interest.
+    proposed = forced = checked = moves = continues = has_room = windowed = is_portable = False
     last = ticket = 0
     batch: Callable[[int, list[bytes | CoterieError]], object] | None = None
     headers: dict[str, str] | None = None
@@ -160,10 +160,10 @@ class Proposals:
         self._channel, self._ports, self._progress, self._catch_up = reads.channel, reads.ports, reads.progress, reads.catch_up
         self._reads = reads
         self._ticket = 0
-        self._pending: dict[int, Request] = {}  # by ticket
-        self._waiting: deque[Request] = deque()  # for the window
-        self._ready: list[Request] = []  # for the publisher
-        self._loads = {False: _Load(), True: _Load()}  # by `Request.windowed`
+        self._pending: dict[int, Request] = {}  # This dict holds the unanswered requests by ticket.
+        self._waiting: deque[Request] = deque()  # These requests wait for room in the window.
+        self._ready: list[Request] = []  # These requests are ready to go to the publisher.
+        self._loads = {False: _Load(), True: _Load()}  # The key is the value of `Request.windowed`.
         self._window = _Load()
         self.tracker = Tracker()
         self.wake_at = math.inf
@@ -214,9 +214,7 @@ class Proposals:
         ready, self._ready, now = [each for each in self._ready if each.ticket in self._pending], [], self._ports.now()
         ready = [each for each in ready if not each.moves or self._may_propose(each, now)]
         if ready and not self._propose(
-            ProposeCommands(
-                self._channel.topic, [(self._records(each), _patience(each, now), each.forced, each.newer, each) for each in ready]
-            )
+            ProposeCommands(self._channel.topic, [(self._records(each), _patience(each, now), each.forced, each) for each in ready])
         ):
             for request in ready:
                 self._end(request, request.unknown or NoQuorum("the node is stopping; nothing was changed", reason="stopping"))
@@ -283,7 +281,8 @@ class Proposals:
     def _track_end(self, request: Request, error: CoterieError | None) -> CoterieError | None:
         """Keep what the sender may ask for. Returns the error with all that is known."""
         if not isinstance(error, Indeterminate):
-            if not request.again and self._ports.now() < request.deadline:  # otherwise the sender may miss this answer
+            # After a retry or the deadline, the sender may miss this answer and ask again.
+            if not request.again and self._ports.now() < request.deadline:
                 self.tracker.forget(request.session)
         elif (tracked := self.tracker.get(request.session)) is not None:
             tracked.committed |= request.has_room and request.last > 0
@@ -314,14 +313,12 @@ class Proposals:
             if request.session is not None:
                 self._check(request)
         elif request.moves and isinstance(error, (NoQuorum, NotLeader, Overloaded)) and getattr(error, "reason", "") != "queue_full":
-            self._check(request, error)  # the attempt had only a part of the request's time
+            self._check(request, error)  # The attempt had only a part of the request's time.
         elif isinstance(error, DiskFull) and not request.forced and request.may_use_reserve(error):
-            request.forced = True  # not at the first attempt, since such a request can't share a log entry with others
+            request.forced = True  # The first attempt is not forced, since a forced request can't share a log entry with others.
             self._ready.append(request)
         elif request.unknown is not None:
             return
-        elif request.forced and isinstance(error, InvalidRequest):
-            self._end(request, DiskFull("the disks are below their reserve, and the leader runs version 0.1.0; free disk space"))
         elif isinstance(error, DiskFull):
             self._refuse(request, error)
         else:
@@ -333,10 +330,11 @@ class Proposals:
         The cluster forgets old sessions. A blind retry could then take effect again, and overwrite a later change.
         """
         if read.error is not None or request.ticket not in self._pending or self._answer_from_sessions(request):
-            return  # after an error, the caller gets Indeterminate at its deadline
+            return  # After an error, the caller gets Indeterminate at its deadline.
         tracked = self.tracker.get(request.session)
         would_know = (tracked is not None and tracked.gapless) or self._sessions().remembers(request.after)
-        if request.first <= 1 and not would_know:  # a forgotten session refuses the other numbers
+        # Only the first command could run twice, since a forgotten session refuses later numbers.
+        if request.first <= 1 and not would_know:
             cause = request.unknown or f"the {self._channel.noun} waited too long for a quorum: it may or may not take effect"
             self._end(request, Indeterminate(f"{cause}. The cluster no longer remembers the outcome", reason=FORGOTTEN))
         elif request.deadline - self._ports.now() > RETRY_MARGIN:
@@ -348,7 +346,7 @@ class Proposals:
         rows = [find(request.session or "", request.first + offset) for offset in range(len(request.commands))]
         if (tracked := self.tracker.get(request.session)) is not None:
             rows = [row or tracked.rows.get(number) for number, row in enumerate(rows, request.first)]
-        if any(row is None or row.index > self._progress.applied for row in rows):  # a handler may not have returned the result yet
+        if any(row is None or row.index > self._progress.applied for row in rows):  # A handler may not have returned the result yet.
             return False
         request.outcomes = [outcome_of(row.index, row.result) for row in rows if row is not None]
         self._end(request)
@@ -371,14 +369,14 @@ class Proposals:
             return
         request.ask_at = self._ports.now() + ASK_PAUSE
         self.wake_at = min(self.wake_at, request.ask_at)
-        if answer.error is not None:  # also from a node before 0.7.0
+        if answer.error is not None:
             return
         rows, would_know = msgspec.msgpack.decode(answer.get(), type=tuple[list[Row], bool])
         if len(rows) == len(request.commands) and all(row.result is not None for row in rows):
             request.outcomes = [outcome_of(row.index, row.result) for row in rows]
             self._end(request)
         elif would_know and not rows and request.unknown is not None and request.deadline - self._ports.now() > RETRY_MARGIN:
-            self._ready.append(request)  # the log lacks it, as in `_caught_up`
+            self._ready.append(request)  # The log lacks the request, so a retry is safe, as in `_caught_up`.
 
     def expire(self, now: float, has_leader: bool) -> None:
         """Answer the callers whose deadline has passed."""
@@ -400,9 +398,10 @@ class Proposals:
         """Blame the load only if there was a quorum during a client's whole request."""
         if self._reads.has_had_quorum(began):
             is_sure = self._reads.would_notice_loss(self._ports.now() - began)
-            if refusal.reason == "no_commit":  # the publisher has seen only one attempt
+            if refusal.reason == "no_commit":  # The publisher has seen only one attempt.
                 return late_error(str(refusal), is_sure=is_sure, reason=refusal.reason)
-            return _behind_others(is_sure) if refusal.reason == "no_leader" else refusal  # it has waited for this node to catch up
+            # With a quorum, "no_leader" means that the request has waited for this node to catch up.
+            return _behind_others(is_sure) if refusal.reason == "no_leader" else refusal
         return _no_quorum() if refusal.reason == "no_commit" else refusal
 
     def note_commits(self, now: float) -> None:

@@ -20,13 +20,13 @@ from coterie.actors.raft.messages import ReadIndex, ReadPoint
 from coterie.actors.replication.messages import CommandsUpTo, ReadFrom, Topology
 from coterie.actors.runtime import LightFuture, Ref
 
-TICK: Final = 0.05  # least seconds between two searches for late reads
-UNFIT_TICK: Final = 0.25  # most seconds between them while the node can't apply the log
-RETRY_PAUSE: Final = 0.05  # seconds before the node asks again after the leader could not answer
-LEADER_TIMEOUT: Final = 2.0  # seconds to wait for the leader's answer
-INTERVAL: Final = 0.5  # seconds between questions that only keep the age of views low
-CATCH_UP: Final = "catch up"  # the op of a read that looks for the outcome of a command
-MAX_ROUNDS: Final = 16  # answered questions without reads that may wait for their commands
+TICK: Final = 0.05  # At least this many seconds pass between two searches for late reads.
+UNFIT_TICK: Final = 0.25  # While the node can't apply the log, at most this many seconds pass between those searches.
+RETRY_PAUSE: Final = 0.05  # If the leader could not answer, the node asks again after this many seconds.
+LEADER_TIMEOUT: Final = 2.0  # The node waits this many seconds for the leader's answer.
+INTERVAL: Final = 0.5  # Questions that only keep the age of views low are this many seconds apart.
+CATCH_UP: Final = "catch up"  # A read with this op looks for the outcome of a command.
+MAX_ROUNDS: Final = 16  # At most this many answered questions without reads may wait for their commands.
 
 
 class WaitingRead(NamedTuple):
@@ -37,7 +37,7 @@ class WaitingRead(NamedTuple):
     reply: LightFuture
     deadline: float
     answer: Callable[[], object]
-    timeout: float  # seconds from its arrival to `deadline`
+    timeout: float  # This is the time from the read's arrival to `deadline`, in seconds.
     saw_election: bool = False
 
 
@@ -62,14 +62,14 @@ class CurrentReads:
         self._unasked: list[WaitingRead] = []
         self._asked: list[WaitingRead] = []
         self._question: LightFuture | None = None
-        self._latest = ReadFrom(0, by_lease=False)  # the answer to the latest question
+        self._latest = ReadFrom(0, by_lease=False)  # This is the leader's answer to the latest question.
         self._rounds: list[_Round] = []
         self._count = self._size = 0
         self._asked_at = self._retry_at = -math.inf
         self._expire_at = math.inf
-        self._trouble: BaseException | None = None  # why the latest question failed
-        self._is_rejected = False  # whether it failed for another cause than a slow leader
-        self.quorum_since = -math.inf  # when the leadership last changed
+        self._trouble: BaseException | None = None  # This error says why the latest question failed.
+        self._is_rejected = False  # This is true if the latest question failed for another reason than a slow leader.
+        self.quorum_since = -math.inf  # The leadership last changed at this time.
         self.watched = False
 
     @property
@@ -120,7 +120,7 @@ class CurrentReads:
         if before.quorum_state != topology.quorum_state:
             self.quorum_since = self.ports.now()
         if (before.leader_id, before.term, before.leads) != (topology.leader_id, topology.term, topology.leads):
-            self._ask_again()  # the old leader may never answer
+            self._ask_again()  # The old leader may never answer.
             self._unasked = [read._replace(saw_election=True) for read in self._unasked]
             self._asked_at = self._retry_at = -math.inf
             self._is_rejected = False

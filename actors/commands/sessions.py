@@ -22,14 +22,14 @@ from coterie.proto.packing import pack
 
 # These limits are part of the protocol, since nodes with other limits would make other decisions.
 # Rows are limited by their number, not by their total size.
-PER_SESSION: Final = 128  # number of remembered results per session
-MAX_ROWS: Final = 65_536  # number of remembered results of all sessions together
-MAX_RESULT: Final = 4096  # bytes; a retry of a command with a larger result gets AlreadyApplied
-HISTORY: Final = 65_536  # number of dropped rows that `Sessions.at` can restore
-STATE_ROWS: Final = 16_384  # as `MAX_ROWS`, for the shared state
+PER_SESSION: Final = 128  # Each session remembers at most this many results.
+MAX_ROWS: Final = 65_536  # All sessions together remember at most this many results.
+MAX_RESULT: Final = 4096  # A retry of a command whose result has more than this many bytes gets AlreadyApplied.
+HISTORY: Final = 65_536  # `Sessions.at` can restore this many dropped rows.
+STATE_ROWS: Final = 16_384  # All sessions of the shared state together remember at most this many results.
 
 
-# (True, the bytes that the handler returned), or (False, the text of its exception in UTF-8)
+# A result is (True, the bytes that the handler returned), or (False, the text of its exception in UTF-8).
 Result = tuple[bool, bytes]
 
 
@@ -41,8 +41,8 @@ class Row(msgspec.Struct, eq=False, gc=False, array_like=True):
     index: int
     session: str
     number: int
-    result: Result | None = None  # None if the result is unknown or was too large
-    dropped: int = 0  # index of the command at which this row was dropped, 0 if it was not dropped
+    result: Result | None = None  # The result is None if it is unknown or was too large.
+    dropped: int = 0  # This is the index of the command at which this row was dropped, or 0 if it was not dropped.
 
     def settle(self, result: Result | None) -> None:
         """Store the handler's result, unless it is too large."""
@@ -97,7 +97,7 @@ class Sessions:
         self._count = 0
         self._history: deque[Row] = deque()
         self._exact_from = exact_from
-        # Changes since the last call of `changes`: rows that entered the history, and indexes of rows that left it.
+        # These fields hold the changes since the last call of `changes`: rows that entered the history, and indexes of rows that left it.
         self._dropped: list[Row] = []
         self._gone: list[int] = []
         dropped = []
@@ -141,9 +141,9 @@ class Sessions:
 
     def remembers(self, after: int) -> bool:
         """Return True only if no session with a later command was forgotten."""
-        if self._count <= max(0, self.max_rows - PER_SESSION):  # forgetting a session would have left more
+        if self._count <= max(0, self.max_rows - PER_SESSION):  # No session was forgotten, since that would have left more rows.
             return True
-        oldest = next(iter(self._sessions.values()))  # each forgotten session had its last command before this one
+        oldest = next(iter(self._sessions.values()))  # Each forgotten session had its last command before that of the oldest session.
         return max(row.index for row in oldest.values()) <= after + 1
 
     def rows(self) -> Iterator[Row]:
@@ -224,7 +224,7 @@ class Sessions:
         try:
             exact_from = unpack_row(stored[0][1])[2]
             return cls((Row.unpack(unpack_row(data)) for _, data in stored[1:]), exact_from).at(position)
-        except WireError as error:  # the row was valid when it was stored
+        except WireError as error:  # The row was valid when it was stored, so the storage is damaged.
             raise StorageError(f"a row of the commands' sessions in the buffer is damaged: {error}. {REPLACE}") from None
 
     def blocks(self) -> Iterator[bytes]:

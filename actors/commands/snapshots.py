@@ -19,11 +19,12 @@ from coterie.proto.command_state import ROWS, decode_block
 from coterie.proto.errors import WireError
 from coterie.proto.status_warnings import NO_WARNING, StatusWarning
 
-COMMAND_BYTES: Final = 16  # the next snapshot of the shared state waits for one command per this many bytes of the last one
-LONGEST_WAIT: Final = 10  # for such a snapshot, as a multiple of `snapshot_every`
-FETCH_PAUSE: Final = 5.0  # seconds before the node asks the other nodes again for a snapshot
+COMMAND_BYTES: Final = 16  # The next snapshot of the shared state waits for one command per this many bytes of the last snapshot.
+LONGEST_WAIT: Final = 10  # A snapshot of the shared state waits for at most this multiple of `snapshot_every` commands.
+FETCH_PAUSE: Final = 5.0  # The node waits this many seconds before it asks the other nodes again for a snapshot.
 
-# (lowest acceptable index of the last command) -> a future with (StateHead, StateFile), or None if no node has such a snapshot
+# This function takes the lowest acceptable index of a snapshot's last command. Its future yields (StateHead, StateFile), or None if no node
+# has such a snapshot.
 FetchState = Callable[[int], LightFuture]
 
 
@@ -50,8 +51,8 @@ class Snapshots:
         self._head = buffer.state_head(channel)
         self.error = NO_WARNING
         self.storing = False
-        self._tried = 0  # the last command at the latest attempt
-        self._bytes = 0  # bytes of commands since the latest attempt
+        self._tried = 0  # This is the index of the last command at the latest attempt to take a snapshot.
+        self._bytes = 0  # This counts the bytes of commands since that attempt.
 
     @property
     def index(self) -> int:
@@ -70,7 +71,8 @@ class Snapshots:
     def due(self, position: int) -> bool:
         """Return whether to take a snapshot as of the command `position` now."""
         commands, every = position - max(self.index, self._tried), self._every
-        if self._channel != COMMANDS_TOPIC and self._head is not None:  # a large state takes longer to write than the commands to apply
+        # A large state takes longer to write than its commands take to apply.
+        if self._channel != COMMANDS_TOPIC and self._head is not None:
             every = min(max(every, self._head.size // COMMAND_BYTES), LONGEST_WAIT * every)
         if self.storing or commands <= 0 or (commands < every and self._bytes < self._most_bytes):
             return False
@@ -134,7 +136,7 @@ class Snapshots:
                     if kind != ROWS:
                         return index, self.sessions(rows, index), chain(items, (chunk for _, chunks in blocks for chunk in chunks))
                     rows += map(Row.unpack, items)
-            except Replaced:  # the writer has already stored a newer snapshot, but its answer has not arrived yet
+            except Replaced:  # The writer has already stored a newer snapshot, but its answer has not arrived yet.
                 self.refresh()
             else:
                 return index, self.sessions(rows, index), iter(())
@@ -147,5 +149,5 @@ class Snapshots:
                 raise Replaced(f"the snapshot as of command {head.index} was replaced while it was read")
             try:
                 yield decode_block(block)
-            except WireError as error:  # the block was valid when it was stored
+            except WireError as error:  # The block was valid when it was stored, so the storage is damaged.
                 raise StorageError(f"block {number} of the handler's state in the buffer is damaged: {error}") from None

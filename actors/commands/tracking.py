@@ -13,23 +13,24 @@ import attrs
 
 from coterie.actors.commands.sessions import Row, Sessions
 
-MAX_TRACKED: Final = 4096  # requests. A sender asks every few seconds, so the oldest ones have no sender
+# The node tracks at most this many requests. A sender asks every few seconds, so the oldest requests have no sender.
+MAX_TRACKED: Final = 4096
 
-# Values of `Indeterminate.reason`.
-UNSETTLED: Final = "unsettled"  # this node may still find out whether the log has the request
-COMMITTED: Final = "committed"  # the log has the request, but this node has not applied it
-FORGOTTEN: Final = "forgotten"  # this node will never know whether the log has it
-RESULT_LOST: Final = "result_lost"  # the log has it, but this node will never know its result
+# The next four constants are values of `Indeterminate.reason`.
+UNSETTLED: Final = "unsettled"  # This node may still find out whether the log has the request.
+COMMITTED: Final = "committed"  # The log has the request, but this node has not applied it.
+FORGOTTEN: Final = "forgotten"  # This node will never know whether the log has the request.
+RESULT_LOST: Final = "result_lost"  # The log has the request, but this node will never know its result.
 
 
 @attrs.define(eq=False)
 class Tracked:
     """This node's knowledge about all attempts of one request."""
 
-    numbers: range  # of its commands in the session
-    after: int  # none of them has this index, or a lower one
-    gapless: bool  # `rows` has each of them that this node's copy contains
-    rows: dict[int, Row] = attrs.field(factory=dict)  # by number
+    numbers: range  # The request's commands have these numbers in their session.
+    after: int  # All commands of the request have a higher index than this.
+    gapless: bool  # This is true if `rows` has each command of the request that this node's copy contains.
+    rows: dict[int, Row] = attrs.field(factory=dict)  # The key is the command's number in its session.
     committed: bool = False
 
     def search(self, session: str, sessions: Sessions) -> None:

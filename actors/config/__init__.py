@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from coterie.transport.tls import Tls
     from coterie.transport.tokens import TokenFile
 
-MIN_VOTERS: Final = 3  # the default, which must not refuse a smaller `max_voters`
+MIN_VOTERS: Final = 3  # This is the default of `min_voters`. Unlike any other value, it may exceed `max_voters`.
 
 
 @attrs.define(frozen=True, kw_only=True, field_transformer=fields.check_durations)
@@ -291,7 +291,7 @@ class Config:
     on_election_start: Callable[[], object] | None = attrs.field(default=None, validator=fields.callback)
     on_election_end: Callable[[LeaderInfo], object] | None = attrs.field(default=None, validator=fields.callback)
 
-    # A field, so that `attrs.evolve`, pickling and the settings for the node's process all carry it.
+    # `explicit` is a field, so that `attrs.evolve`, pickling and the settings for the node's process all carry it.
     explicit: tuple[str, ...] = attrs.field(default=(), converter=fields.to_names, repr=False, eq=False)
 
     def __attrs_post_init__(self) -> None:
@@ -303,7 +303,7 @@ class Config:
             raise self._refused("secret_file", "can't be used together with secret; remove one of them")
         self._check_discovery()
         self._check_tls()
-        check_network(self, names_other_machines)  # the node resolves host names when it starts, since it may run on another machine
+        check_network(self, names_other_machines)  # The node resolves host names only when it starts, since it may run on another machine.
         first, second = ("http_addr", "grpc_addr") if self.mgmt_proto == "http" else ("grpc_addr", "http_addr")
         if getattr(self, first):
             raise self._refused(
@@ -466,7 +466,8 @@ def _remember_arguments(init: Callable[..., None]) -> Callable[..., None]:
 
     @functools.wraps(init)
     def construct(self: Config, *positional: Any, **given: Any) -> None:
-        init(self, *positional, **{"explicit": tuple(given), **given})  # `attrs.evolve` passes all fields, and `explicit` too
+        # `attrs.evolve` passes all fields, and its `explicit` overrides the computed one.
+        init(self, *positional, **{"explicit": tuple(given), **given})
 
     return construct
 
@@ -589,7 +590,8 @@ def open_tls(config: Config) -> Tls | None:
     if not config.tls_enable:
         return None
     tls = _open_files(config, config.node_id if config.tls_ca and config.tls_verify_ids else "", name=config.node_id)
-    if (problem := tls.state.files.grpc_problem) and (config.seeds() or config.discovery_kind != "static"):  # a single node works
+    # A single node works despite this problem.
+    if (problem := tls.state.files.grpc_problem) and (config.seeds() or config.discovery_kind != "static"):
         tls.close()
         raise ConfigError("tls_cert", config.tls_cert, problem)
     return tls

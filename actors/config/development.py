@@ -28,12 +28,13 @@ from coterie.transport.addresses import Address, parse_address
 from coterie.transport.errors import BindError
 from coterie.transport.escaping import escaped
 
-# Not a `Log`: a short script must not end before the line is written.
+# This logger is not a `Log`, because a short script must not end before the line is written.
 LOG: Final = logging.getLogger("coterie.cluster")
 PORTS_FILE: Final = "ports.json"
 MACHINE_FILE: Final = "machine"
 _OF_TESTS: Final = "coterie-tests-"
-_PURPOSES: Final = {"raft_addr": "raft", "mem_bind": "gossip", "mgmt_addr": "mgmt"}  # {setting: its key in the node's addresses}
+# This maps each setting to its key in the node's addresses.
+_PURPOSES: Final = {"raft_addr": "raft", "mem_bind": "gossip", "mgmt_addr": "mgmt"}
 
 
 def start_node(config: Config, start: Callable[[Config], Any]) -> Any:
@@ -49,9 +50,9 @@ def start_node(config: Config, start: Callable[[Config], Any]) -> Any:
     except BindFailed:
         if last == config:
             raise
-        node = start(config)  # another program has just taken a port
-    # Only now, because a node refuses a new directory that has other files.
-    with contextlib.suppress(OSError):  # the node works without both
+        node = start(config)  # Another program has just taken one of the last ports.
+    # These files are written only after the start, because a node refuses a new directory that has other files.
+    with contextlib.suppress(OSError):  # The node also works without these files.
         if not (ignore := directory / ".gitignore").exists():
             ignore.write_text("*\n")
         ports = {name: parse_address(text).port for name, text in node.addresses().items() if text}
@@ -81,7 +82,7 @@ def apart_from_production(config: Config) -> None:
         project.refuse_development(config)
 
 
-@functools.cache  # the directory is empty only at the first start
+@functools.cache  # The answer is cached, because the directory is empty only at the first start.
 def _is_made_by_a_test(directory: Path) -> bool:
     """Return whether a directory is in `tmp_path`, fresh from `mkdtemp`, or ours."""
     if directory.name.startswith(_OF_TESTS):
@@ -95,7 +96,8 @@ def _is_made_by_a_test(directory: Path) -> bool:
 @functools.cache
 def _directory_of_tests(replaced: str) -> str:
     directory, owner = tempfile.mkdtemp(prefix=_OF_TESTS), os.getpid()
-    atexit.register(lambda: shutil.rmtree(directory, ignore_errors=True) if os.getpid() == owner else None)  # not in a fork
+    # A forked process must not remove its parent's directory.
+    atexit.register(lambda: shutil.rmtree(directory, ignore_errors=True) if os.getpid() == owner else None)
     return directory
 
 
@@ -107,7 +109,7 @@ def _with_last_ports(config: Config) -> Config:
     wanted = {name: (getattr(config, name), ports.get(purpose)) for name, purpose in _PURPOSES.items()}
     changes: dict[str, Any] = {}
     second = "grpc" if config.mgmt_proto == "http" else "http"
-    if parse_address(config.mgmt_addr).port == 0:  # otherwise the second protocol would take the port after the kept one
+    if parse_address(config.mgmt_addr).port == 0:  # Without its own address, the second protocol would take the port after the kept one.
         changes[f"{second}_addr"] = getattr(config, f"{second}_addr") or config.mgmt_addr
         wanted[f"{second}_addr"] = changes[f"{second}_addr"], ports.get(second)
     for name, (text, port) in wanted.items():

@@ -21,7 +21,7 @@ PREFIX: Final = "COTERIE_"
 DEVELOPMENT_DIRECTORY: Final = ".coterie"
 DEVELOPMENT_ID: Final = "local"
 
-# The fields whose flag and variable have another name.
+# These fields have another name as a flag and as a variable.
 SHORT_NAMES: Final = {
     "node_id": "id",
     "seeds_csv": "join",
@@ -30,15 +30,15 @@ SHORT_NAMES: Final = {
     "dns_servers_csv": "dns_servers",
     "data_dir": "data",
 }
-# Variables that the command reads or sets, and that are no fields of `Config`.
+# The command reads or sets these variables, which are not fields of `Config`.
 OF_THE_COMMAND: Final = frozenset(
     PREFIX + name for name in ("ADDR", "TIMEOUT", "OUTPUT", "LOG_LEVEL", "LOG_FORMAT", "TRACE", "TRACEBACK", "LOCK_TOKEN")
 )
 _NOT_TEXT: Final = frozenset({"app_handlers", "on_leader_change", "on_election_start", "on_election_end", "explicit", "development"})
 _SECRETS: Final = ("secret", "secret_file")
-# Settings with which a node finds or founds a cluster without `hosts`.
+# With these settings, a node finds or founds a cluster without `hosts`.
 _BY_HAND: Final = ("seeds_csv", "discovery_kind", "bootstrap", "bootstrap_expect", "auto_join")
-# Variables that nobody sets for a single node on a laptop.
+# Nobody sets these variables for a single node on a laptop.
 _OF_A_REPLICA: Final = (
     *("data_dir", *_SECRETS, *_BY_HAND, "mem_adv", "dns_names_csv", "dns_servers_csv", "file_path", "file_env"),
     *("tls_ca", "tls_cert", "gossip_key", "insecure_network", "cluster_name", "min_voters", "max_voters", "remove_dead_after"),
@@ -78,7 +78,8 @@ def check_variables(environ: Mapping[str, str], fields: Collection[str]) -> None
         if name not in known and name not in OF_THE_COMMAND:
             meant = _meant(name, known)
             if meant in known and meant not in environ:
-                raise ConfigError(name, HIDDEN, f"there is no such variable; use {meant}")  # its value may be the secret
+                # The error hides the value, which may be the secret.
+                raise ConfigError(name, HIDDEN, f"there is no such variable; use {meant}")
             warn_once(f"the variable {name} is ignored, because coterie has no such setting" + (f"; see {meant}" if meant else ""))
 
 
@@ -108,7 +109,7 @@ def combine(variables: Mapping[str, str], defaults: Mapping[str, Any]) -> dict[s
     filled = {field: text for field, text in variables.items() if trimmed(text)}
     empty = variables.keys() - filled.keys()
     settings = {field: value for field, value in defaults.items() if value is not None}
-    if filled.keys() & _SECRETS:  # a variable overrides the default in either form
+    if filled.keys() & _SECRETS:  # A secret in a variable overrides the default in either form.
         settings = {field: value for field, value in settings.items() if field not in _SECRETS}
     settings |= filled
     if settings.get("hosts") and "hosts" not in empty:
@@ -120,7 +121,7 @@ def combine(variables: Mapping[str, str], defaults: Mapping[str, Any]) -> dict[s
     if settings.get("node_id") and (by_hand or ("node_id" in filled and not settings.keys() & _SECRETS)):
         return settings
     if filled.keys() & _OF_A_REPLICA == {"data_dir"} and to_flag(settings.get("worker", True)) is False and not settings.get("node_id"):
-        return settings  # a script beside a node: without an id, it can't start one
+        return settings  # This process is a script beside a node. Without an id, it can't start a node itself.
     for field in _OF_A_REPLICA:
         if field in filled or (field in (*_SECRETS, "seeds_csv", "dns_names_csv", "file_path", "file_env") and settings.get(field)):
             remedy = "needs COTERIE_HOSTS, the DNS name or the list of the replicas, or localhost for one host; for development, remove this setting"
@@ -149,7 +150,7 @@ def require_secret(settings: Mapping[str, Any], empty: Collection[str] = ()) -> 
 
 def _with_hosts(settings: dict[str, Any], empty: Collection[str]) -> dict[str, Any]:
     require_secret(settings, empty)
-    if "data_dir" in empty:  # the only way to undo a variable of a container image
+    if "data_dir" in empty:  # An empty value is the only way to undo a variable of a container image.
         warn_once("COTERIE_DATA is empty, so this process is a client and runs no node")
         settings.pop("data_dir", None)
     return settings
@@ -157,7 +158,8 @@ def _with_hosts(settings: dict[str, Any], empty: Collection[str]) -> dict[str, A
 
 def _for_development(settings: Mapping[str, Any]) -> dict[str, Any]:
     free = dict.fromkeys(("raft_addr", "mem_bind", "mgmt_addr"), "127.0.0.1:0")
-    given = {field: value for field, value in settings.items() if field not in _BY_HAND and value != ""}  # those describe production
+    # The settings in `_BY_HAND` describe production, so they are left out.
+    given = {field: value for field, value in settings.items() if field not in _BY_HAND and value != ""}
     return {
         "node_id": DEVELOPMENT_ID,
         "data_dir": Path(DEVELOPMENT_DIRECTORY).absolute(),

@@ -32,7 +32,7 @@ from coterie.transport.secret import parse_secrets
 
 Validator = Callable[[object, "attrs.Attribute[Any]", Any], None]
 
-HIDDEN: Final = "(hidden)"  # replaces keys and secrets in error messages
+HIDDEN: Final = "(hidden)"  # This text replaces keys and secrets in error messages.
 _HEX: Final = re.compile(r"[0-9A-Fa-f]+\Z")
 _CONTROL_CHARACTER: Final = re.compile(r"[\x00-\x1f\x7f]")
 
@@ -74,7 +74,7 @@ def check_durations(_: type, declared: list[attrs.Attribute[Any]]) -> list[attrs
 
     `attrs.Converter` would need attrs 24.1.
     """
-    unchecked: object = duration  # the stubs of attrs don't know that a converter can be a function
+    unchecked: object = duration  # The stubs of attrs don't know that a converter can be a function.
     return [each.evolve(converter=functools.partial(_to_seconds, each)) if each.converter is unchecked else each for each in declared]
 
 
@@ -129,7 +129,7 @@ def to_stored_name(value: str) -> str:
 
 def to_label(value: str) -> str:
     if isinstance(value, str) and value.rstrip("\r\n") != trimmed(value):
-        warn_once(f"cluster_name={plain(value)!r} means {trimmed(value)!r}; nodes of version 0.1.0 need it without spaces and quotes")
+        warn_once(f"cluster_name={plain(value)!r} means {trimmed(value)!r}; remove the spaces and quotes around it")
     return to_text(value)
 
 
@@ -319,7 +319,8 @@ def _with_port(text: str, default: int) -> Address:
 
 
 _LIMITS: Final = "records|bytes|size|age"
-_RULE_COLON: Final = re.compile(rf":\s*(?=(?:{_LIMITS})\s*=)", re.IGNORECASE)  # a topic may contain colons too
+# Only a colon before a limit counts, since a topic may contain colons too.
+_RULE_COLON: Final = re.compile(rf":\s*(?=(?:{_LIMITS})\s*=)", re.IGNORECASE)
 _LIMIT: Final = re.compile(rf"(?:^|[\s,]+)({_LIMITS})\s*=\s*", re.IGNORECASE)
 _COMMENT: Final = re.compile(r"(?:^|\s)#\s.*", re.MULTILINE)
 

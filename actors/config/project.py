@@ -19,15 +19,16 @@ from coterie.actors.config.environment import DEVELOPMENT_DIRECTORY
 from coterie.actors.errors import ConfigError
 from coterie.actors.host_process import frames
 
-# Locks of open file descriptions: unlike `flock`, they can be tested without being taken. Unlike POSIX locks, they survive a fork.
+# The marks are Linux's locks of open file descriptions. Unlike `flock`, they can be tested without being taken. Unlike POSIX locks, they
+# survive a fork.
 _SUPPORTED: Final = sys.platform == "linux"
-_TEST_LOCK: Final = 36  # F_OFD_GETLK, which builds of Python for old kernels lack
-_SET_LOCK: Final = 37  # F_OFD_SETLK
-_LOCK: Final = struct.Struct("hhqqi4x")  # type, whence, start, length, pid
-_BYTE: Final = 0xC07E  # of the folder; all versions must agree on it
-_CLIENT_BYTE: Final = _BYTE + 1  # clients lock this one instead
+_TEST_LOCK: Final = 36  # This is F_OFD_GETLK, which builds of Python for old kernels lack.
+_SET_LOCK: Final = 37  # This is F_OFD_SETLK.
+_LOCK: Final = struct.Struct("hhqqi4x")  # The fields of `struct flock` are type, whence, start, length and pid.
+_BYTE: Final = 0xC07E  # A mark locks this byte of the folder. All versions must agree on it.
+_CLIENT_BYTE: Final = _BYTE + 1  # Clients lock this byte instead of `_BYTE`.
 
-_marked: Final[dict[tuple[int, int], int]] = {}  # {(device, inode) of a folder: the descriptor that locks it}
+_marked: Final[dict[tuple[int, int], int]] = {}  # This maps the (device, inode) of a folder to the descriptor that locks it.
 
 
 def in_production(config: Config) -> str:
@@ -39,7 +40,7 @@ def mark(folder: str, is_client: bool = False) -> None:
     """Show that a project runs with `hosts`, until this process and its forks end."""
     if not folder or not _SUPPORTED:
         return
-    with contextlib.suppress(OSError), contextlib.ExitStack() as undo:  # the service works without the mark
+    with contextlib.suppress(OSError), contextlib.ExitStack() as undo:  # The service also works without the mark.
         if (descriptor := _own_mark(folder)) is None:
             descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
             undo.callback(os.close, descriptor)
@@ -76,7 +77,7 @@ def _is_marked_by_others(folder: str, byte: int) -> bool:
     if not folder or not _SUPPORTED:
         return False
     with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
-        descriptor = _own_mark(folder)  # a test through this descriptor ignores its own lock
+        descriptor = _own_mark(folder)  # A test through this descriptor ignores this process's own lock.
         if descriptor is None:
             descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
             stack.callback(os.close, descriptor)
@@ -86,7 +87,7 @@ def _is_marked_by_others(folder: str, byte: int) -> bool:
 
 def _own_mark(folder: str) -> int | None:
     identity = _identity(Path(folder).stat())
-    with contextlib.suppress(KeyError, OSError):  # a process that becomes a daemon closes all descriptors
+    with contextlib.suppress(KeyError, OSError):  # A process that becomes a daemon closes all its descriptors.
         if _identity(os.fstat(_marked[identity])) == identity:
             return _marked[identity]
     return None
@@ -106,7 +107,7 @@ def _folder() -> str:
     settings = _django_settings()
     base = getattr(settings, "BASE_DIR", None)
     file = getattr(sys.modules.get(getattr(settings, "SETTINGS_MODULE", "")), "__file__", None)
-    with contextlib.suppress(OSError):  # a deploy may have deleted the working directory
+    with contextlib.suppress(OSError):  # A deploy may have deleted the working directory.
         if base and Path(str(base)).is_dir():
             return str(Path(str(base)).absolute())
         return str(Path(file).absolute().parent if file else Path.cwd())

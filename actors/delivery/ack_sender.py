@@ -16,14 +16,16 @@ from coterie.actors.buffer.patterns import PatternIndex
 from coterie.actors.replication.messages import PROMPT_ACKS, AcksArrived, HandlerTrouble
 from coterie.proto.command import CHANNELS
 
-ACK_PAUSE: Final = 0.1  # seconds for which acknowledgements are collected while nobody waits for them
-SHORT_PAUSE: Final = 0.01  # the same if the leader doesn't say when somebody waits, and for the problems of a handler
-UNSENT_PAUSE: Final = 0.2  # seconds before the node retries acknowledgements that it could not send
-MAX_PAUSE: Final = 10  # the longest pause between announcements, as a multiple of `retry`
-FREQUENT_ANNOUNCEMENTS: Final = 3  # number of announcements to a leader after which those with many topics become less frequent
-ANNOUNCED_PER_SECOND: Final = 1000  # average number of topics per second in these less frequent announcements
+ACK_PAUSE: Final = 0.1  # Acknowledgements are collected for this many seconds while nobody waits for them.
+# This pause in seconds applies if the leader doesn't say when somebody waits, and to reports of a handler's problems.
+SHORT_PAUSE: Final = 0.01
+UNSENT_PAUSE: Final = 0.2  # The node waits this many seconds before it retries acknowledgements that it could not send.
+MAX_PAUSE: Final = 10  # The pause between announcements is at most this multiple of `retry`.
+FREQUENT_ANNOUNCEMENTS: Final = 3  # After this many announcements to a leader, those with many topics become less frequent.
+ANNOUNCED_PER_SECOND: Final = 1000  # The less frequent announcements carry this many topics per second on average.
 
-# (leader id, {topic: seq}, whether this is an announcement, troubles as in `AcksArrived`) -> whether the acknowledgements were sent
+# This function takes the leader's id, {topic: seq}, whether this is an announcement, and troubles as in `AcksArrived`. It returns whether
+# the acknowledgements were sent.
 SendAcks = Callable[[str, dict[str, int], bool, Sequence[HandlerTrouble] | None], bool]
 
 
@@ -81,19 +83,19 @@ class AckSender(Acks):
     ) -> None:
         super().__init__()
         self.acked = acked
-        self.others: PatternIndex[Acks] = PatternIndex()  # of this node's other handlers
+        self.others: PatternIndex[Acks] = PatternIndex()  # This index holds the acknowledgements of this node's other handlers.
         self._node, self._retry, self._batch = node, retry, batch
         self._to_subscriber, self._send, self._troubles = to_subscriber, send, troubles
         self._leader_asks = leader_asks
         self._wanted_until = 0.0
         self._leader, self._term = "", 0
         self._changed: dict[str, int] = {}
-        self._unsent = 0  # records in `_changed`
+        self._unsent = 0  # This counts the records that `_changed` acknowledges.
         self._send_at: float | None = None
         self._announce = False
         self._announce_at: float | None = None
-        self._announcements = 0  # number of announcements to the current leader
-        self._next_full = 0.0  # before this time, an announcement is sent only if the connection was lost
+        self._announcements = 0  # This counts the announcements to the current leader.
+        self._next_full = 0.0  # Before this time, an announcement is sent only if the connection was lost.
 
     def acknowledge(self, topic: str, seq: int) -> None:
         before = self.acked.get(topic, 0)
@@ -154,12 +156,12 @@ class AckSender(Acks):
 
     def _send_changes(self) -> None:
         announce, acks = self._announce, dict(self.acked) if self._announce else self._changed
-        if self.others:  # send only what all handlers of a topic have handled
+        if self.others:  # The node acknowledges only what all handlers of a topic have handled.
             acks = {topic: self.by_all(topic, seq) for topic, seq in acks.items()}
         troubles = self._troubles(announce) if announce or self.troubles_changed else None
         self._unsent, self._send_at, self._changed, self._announce, self.troubles_changed = 0, None, {}, False, False
         if not self._leader:
-            return  # the next leader gets an announcement
+            return  # The next leader gets an announcement with all positions.
         if self._leader == self._node:
             self._to_subscriber(AcksArrived(self._node, acks, announce, troubles=troubles))
             return

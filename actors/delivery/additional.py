@@ -22,12 +22,12 @@ from coterie.actors.handler_messages import ALL_TOPICS, OF_PROCESS, BeginRecords
 from coterie.actors.messages import RegisterHandler
 from coterie.actors.replication.metrics import ReplicationMetrics
 
-# Stored positions have the time of the registration under this key, in milliseconds since the epoch. No topic has this name, so 0.1.0
-# passes it on like any position.
+# Stored positions have the time of the registration under this key, in milliseconds since the epoch. No topic has this name.
 SINCE: Final = ""
-# Replaces that time once the node has found the cluster, so that a wrong clock can't cause skips later. Positions only ever grow.
+# This value replaces the time under `SINCE` once the node has found the cluster, so that a wrong clock can't cause skips later. Positions
+# only ever grow.
 SETTLED: Final = 1 << 53
-ROUNDING: Final = 0.001  # seconds by which the time of a batch may be too early
+ROUNDING: Final = 0.001  # Rounding can make the time of a batch too early by this many seconds.
 
 
 class HandlerCursors(Protocol):
@@ -93,15 +93,19 @@ class AdditionalConsumer(Consumer):
     def __init__(self, context: DeliveryContext, handler: RegisterHandler, sender: AckSender, metrics: ReplicationMetrics) -> None:
         self.durable, self._sender = handler.each != "process", sender
         super().__init__(context, handler.name or "", Acks(sender if self.durable else None), metrics)
-        self.place = place_of(handler)  # a handler replaces the one with the same place
-        self._dormant: dict[str, int] = {}  # {topic: cursor} of topics that the handler had earlier
-        self._new = False  # whether the handler has no earlier position
-        self._since: float | None = None  # records from before this time are old, in seconds since the epoch. None: no record is
-        self._since_monotonic = 0.0  # the same moment; the wall clock may be set before the node finds the leader
-        self.committed = 0  # see `AddHandler`. 0 unless the handler begins with this registration
+        self.place = place_of(handler)  # A new handler replaces the handler that has the same place.
+        self._dormant: dict[str, int] = {}  # This maps each topic that the handler had earlier to its cursor.
+        self._new = False  # This is true if the handler has no earlier position.
+        # Records from before this time are old, in seconds since the epoch. None means that no record is old.
+        self._since: float | None = None
+        # This is `_since` on the monotonic clock, because the wall clock may be set before the node finds the leader.
+        self._since_monotonic = 0.0
+        # Batches up to this Raft index are old (see `AddHandler`). It is 0 unless the handler begins with this registration.
+        self.committed = 0
         self._old: OldRecords | None = None
-        self._present: Mapping[str, int] = {}  # {topic: last record} at a late registration; these records may be old, too
-        self._reached: set[str] = set()  # topics in which the handler has got past the old records
+        # This maps each topic to its last record at a late registration. Those records may be old, too.
+        self._present: Mapping[str, int] = {}
+        self._reached: set[str] = set()  # In these topics, the handler has got past the old records.
 
     @property
     def troubled(self) -> bool:
@@ -122,7 +126,7 @@ class AdditionalConsumer(Consumer):
             self._since = known[SINCE] / 1000 if known.get(SINCE, SETTLED) < SETTLED else None
         elif handler.start_at == "oldest":
             cursors = {}
-        elif handler.since is not None:  # the node may have some of its records already
+        elif handler.since is not None:  # The node may already have some of the handler's records.
             cursors, self._since, self._present = {}, min(handler.since, added.accepted), ends
         else:
             cursors, self._since = {name: last + 1 for name, last in ends.items()}, added.accepted
@@ -161,7 +165,8 @@ class AdditionalConsumer(Consumer):
         self._note(positions)
         if self.durable:
             self._sender.others.set(self._acks, self.pattern)
-        self._store_cursors()  # before the buffer writer learns of the handler, since it would keep all records
+        # The cursors are stored before the buffer writer learns of the handler, since the writer would keep all records.
+        self._store_cursors()
         self.set_handler(handler.ref)
 
     def _add_topics(self, ends: Mapping[str, int], cursors: Mapping[str, int]) -> dict[str, int]:
@@ -169,7 +174,7 @@ class AdditionalConsumer(Consumer):
         positions = {}
         for name, last in ends.items():
             positions[name] = cursor = min(cursors.get(name) or 1, last + 1)
-            self._acks.acked[name] = last  # `set_handler` takes back what the handler has not handled
+            self._acks.acked[name] = last  # `set_handler` lowers this position to what the handler has really handled.
             if cursor <= last:
                 self.topics[name] = TopicQueue(name, cursor, last)
         return positions
@@ -181,7 +186,7 @@ class AdditionalConsumer(Consumer):
         self._failing.pop(name, None)
         self._retries.pop(name, None)
         self.letters.drop(name)
-        self._metrics.position(name, None)  # otherwise the lag of a process would outlive it
+        self._metrics.position(name, None)  # Without this, the lag metric of a process would outlive the process.
 
     # -- positions ------------------------------------------------------------------------------------------------------------
 
@@ -189,7 +194,7 @@ class AdditionalConsumer(Consumer):
         """Store positions that the handler has reached without handling records."""
         if self.durable:
             self._moved.update(positions)
-        else:  # the process tells the next node where to continue
+        else:  # The handler's process keeps the positions, and tells the next node where to continue.
             self.handler.send(BeginRecords(positions))
 
     def _store_cursors(self) -> None:
@@ -219,21 +224,21 @@ class AdditionalConsumer(Consumer):
         """Skip the old batches in memory. Return whether the next batch is new."""
         old, cursor = self._old, topic.cursor
         if old is not None:
-            since = min(since, self._since_monotonic + old.clock)  # the member that has set a batch's time may have a slow clock
+            since = min(since, self._since_monotonic + old.clock)  # The member that has set a batch's time may have a slow clock.
         while topic.batches and 0 < topic.batches[0].index <= self.committed:
             self._move(topic, topic.batches[0].last_seq + 1)
         undecided = False
         while topic.batches and self._may_be_old(batch := topic.batches[0]):
             if batch.time + ROUNDING >= since:
-                self._reached.add(topic.topic)  # times in a topic can decrease, and the handler must not see a hole
+                self._reached.add(topic.topic)  # Times in a topic can decrease, and the handler must not see a hole.
                 break
             if old is None:
                 undecided = True
                 break
-            self._move(topic, batch.last_seq + 1)  # removed records before this batch are old, too
+            self._move(topic, batch.last_seq + 1)  # Removed records before this batch are old, too.
         if topic.cursor > cursor:
             self._note({topic.topic: topic.cursor})
-            if not topic.batches:  # read on in the next turn, after the other handlers
+            if not topic.batches:  # The read continues in the next turn, after the other handlers.
                 self._ready[topic.topic] = self._context.due[self] = None
         return bool(topic.batches) and not undecided
 
@@ -242,10 +247,11 @@ class AdditionalConsumer(Consumer):
         return old is None or batch.index <= old.index or batch.last_seq <= max(old.seqs.get(name, 0), self._present.get(name, 0))
 
     def _removed(self, topic: TopicQueue, gaps: list[Gap]) -> None:
-        if self._since is None or not topic.batches:  # otherwise they may be old; if not, `_deliver` finds the hole
+        # In the other case, the removed records may be old. If they are not, `_deliver` finds the hole.
+        if self._since is None or not topic.batches:
             super()._removed(topic, gaps)
 
     def _skip_missing(self, topic: TopicQueue, first: int, last: int) -> None:
         super()._skip_missing(topic, first, last)
-        if self._new and first == 1:  # it begins at the oldest record that the node still has, so it has missed nothing
+        if self._new and first == 1:  # A new handler begins at the oldest record that the node still has, so it has missed nothing.
             self._context.gaps -= 1

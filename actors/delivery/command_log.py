@@ -17,11 +17,11 @@ from coterie.proto.record_batch import Record
 class Step(msgspec.Struct, eq=False, gc=False):
     """A record in the log, and the decision about it."""
 
-    index: int  # of the command
-    command: Command | None  # None if the record is invalid
-    row: Row | None = None  # the command's row in its session
-    again: bool = False  # the command was applied before
-    given: bool = False  # whether the handler gets the command
+    index: int  # This is the index of the command.
+    command: Command | None  # The command is None if the record is invalid.
+    row: Row | None = None  # This is the command's row in its session.
+    again: bool = False  # This is true if the command was applied before.
+    given: bool = False  # This is true if the handler gets the command.
 
 
 class CommandLog:

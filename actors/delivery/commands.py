@@ -50,11 +50,11 @@ from coterie.proto import warning_kinds
 from coterie.proto.command import COMMANDS_TOPIC, ORIGIN_BYTES, UnknownCommand
 from coterie.proto.status_warnings import NO_WARNING
 
-MAX_COMMANDS: Final = 1024  # commands in one message to the handler
-REPORT_PAUSE: Final = 0.01  # seconds between reports of the position
-STOP_TIMEOUT: Final = 2.0  # seconds to wait for the handler when the node stops
+MAX_COMMANDS: Final = 1024  # One message to the handler has at most this many commands.
+REPORT_PAUSE: Final = 0.01  # Reports of the position are this many seconds apart.
+STOP_TIMEOUT: Final = 2.0  # A node that stops waits this many seconds for the handler.
 
-Script = Generator[LightFuture | float | None, None, None]  # see `Commands._serve`
+Script = Generator[LightFuture | float | None, None, None]  # `Commands._serve` explains what a script yields.
 
 
 CommandsMessage = Apply | Traced | AwaitCommands | NewBatches | Stored | Restored | SetHandler | Topology
@@ -97,37 +97,37 @@ class Commands(Actor[CommandsMessage]):
         self._buffer, self._writer, self._delivery, self._emit = buffer, writer, delivery, emit
         self._settings, self._fetch_state, self._metrics = settings, fetch_state, metrics
         self._statistics = PublishStatistics(self._metrics, self.log)
-        origin = os.urandom(ORIGIN_BYTES)  # marks the commands that this node proposes until it stops
+        origin = os.urandom(ORIGIN_BYTES)  # This random value marks the commands that this node proposes until it stops.
         self._progress = CommandProgress(clock.now())
         ports = ChannelPorts(now=clock.now, when_done=self.when_done, read_index=read_index, refusal=refusal)
         self._reads = CurrentReads(CHANNEL, ports, self._progress)
         self._proposals = Proposals(origin, settings.limits.request_timeout, publisher, self._reads, lambda: self._log.sessions)
         self._topology = Topology()
-        # The log, and the handler's position in the log.
+        # The next fields hold the log, and the handler's position in the log.
         stored = state.topics.get(COMMANDS_TOPIC)
         self._queue = TopicQueue(COMMANDS_TOPIC, 1, stored.next_seq - 1 if stored is not None and stored.next_seq else 0)
         self._log = CommandLog(origin)
-        self._log_index = 0  # Raft index of the last decided command
-        self._trace: Any = None  # the trace context of that command
+        self._log_index = 0  # This is the Raft index of the last decided command.
+        self._trace: Any = None  # This is the trace context of the last decided command.
         self._snapshots = Snapshots(buffer, COMMANDS_TOPIC, settings.snapshot_every, settings.snapshot_bytes)
         position = max(0, stored.cursor - 1) if stored is not None else 0
         sessions = Sessions.load(buffer.results(), position)
-        self._knows_sessions = sessions is not None  # whether the sessions are known at the position of `_log`
+        self._knows_sessions = sessions is not None  # This is true if the sessions are known at the position of `_log`.
         if sessions is not None:
             self._log.begin(position, sessions, position)
             self._queue.cursor = position + 1
-        # The handler.
+        # The next fields describe the handler.
         self._handler: Any = None
-        self._support: CommandSupport | None = None  # None: no handler is registered
-        self._script: Iterator[LightFuture | float | None] = iter(())  # `_serve` for the current handler
-        self._waits_for: LightFuture | float | None = None  # what the script has last yielded
-        self._running = False  # whether the handler is up to date, and gets new commands
-        self._missing = 0  # index of the last missing command, 0 if none is missing
-        self._error: CoterieError | None = None  # why the handler gets no more commands
-        # Reports to other actors.
-        self._waiters: list[tuple[int, LightFuture]] = []  # (commands, reply) of each `AwaitCommands`
-        self._stored_position = (-1, -1)  # the position and `hold` that were last sent to the buffer writer
-        self._new_sessions = False  # whether the buffer must replace all rows of the sessions
+        self._support: CommandSupport | None = None  # This is None while no handler is registered.
+        self._script: Iterator[LightFuture | float | None] = iter(())  # This is the running `_serve` generator of the current handler.
+        self._waits_for: LightFuture | float | None = None  # This is the value that the script has last yielded.
+        self._running = False  # This is true while the handler is up to date and gets new commands.
+        self._missing = 0  # This is the index of the last missing command, or 0 if none is missing.
+        self._error: CoterieError | None = None  # This error says why the handler has stopped getting commands.
+        # The next fields track the reports to other actors.
+        self._waiters: list[tuple[int, LightFuture]] = []  # Each item is the (commands, reply) of one `AwaitCommands`.
+        self._stored_position = (-1, -1)  # The buffer writer was last sent this position and `hold`.
+        self._new_sessions = False  # This is true if the buffer must replace all rows of the sessions.
         self._report_at: float | None = 0.0 if self._queue.last else None
 
     # -- inbox ----------------------------------------------------------------------------------------------------------------
@@ -144,7 +144,7 @@ class Commands(Actor[CommandsMessage]):
                 self._queue.arrived(batch, self._handler is not None and self._queue.held < self._settings.memory)
             self._report_soon()
         elif type(message) is Stored:
-            pass  # `flush` reads the newly stored records
+            pass  # `flush` reads the newly stored records.
         elif type(message) is Restored:
             self._queue.last = max(self._queue.last, message.next_seqs.get(COMMANDS_TOPIC, 1) - 1)
             self._refresh_snapshot()
@@ -185,11 +185,12 @@ class Commands(Actor[CommandsMessage]):
         if isinstance(self._waits_for, LightFuture) and self._running and not self._missing:
             try:
                 answer = self._waits_for.get(timeout=STOP_TIMEOUT)
-            except Exception as error:  # noqa: BLE001 - the handler raised an error, died, or does not return
+            except Exception as error:  # noqa: BLE001
+                # The handler raised an error, died, or does not return.
                 self.log.warning("the handler did not finish its commands before the node stopped: %s", describe(error))
             else:
                 if isinstance(answer, StateFile):
-                    answer.close()  # the node will take another snapshot after its next start
+                    answer.close()  # The node will take another snapshot after its next start.
                 else:
                     self._log.settle(answer)
         self._answer()
@@ -276,7 +277,7 @@ class Commands(Actor[CommandsMessage]):
     def _future_done(self, future: LightFuture) -> None:
         if self._waits_for is future:
             self._continue()
-        elif future.error is None:  # nobody waits for this answer any longer, but a snapshot in it must be closed
+        elif future.error is None:  # Nobody waits for this answer, but a snapshot in it must be closed.
             answer = future.get()
             for part in answer if isinstance(answer, tuple) else (answer,):
                 if isinstance(part, StateFile):
@@ -300,7 +301,7 @@ class Commands(Actor[CommandsMessage]):
             yield from self._restore()
         elif 0 < snapshot <= applied:
             index, sessions, _ = self._snapshots.read()
-            if index <= applied:  # otherwise a newer snapshot has just replaced the old one, so begin again
+            if index <= applied:  # A higher index means that a newer snapshot has just replaced the old one, so the search begins again.
                 self._continue_after(index, sessions, applied)
         else:
             self._continue_after(0, self._snapshots.sessions(), applied)
@@ -398,7 +399,8 @@ class Commands(Actor[CommandsMessage]):
 
     def _store(self, head: StateHead, file: StateFile) -> LightFuture:
         stored = self._snapshots.store(self._writer, head, file)
-        self.when_done(stored, self._snapshot_stored)  # not in the script, because this must run even if another handler is registered
+        # The callback is outside the script, because it must run even if another handler is registered.
+        self.when_done(stored, self._snapshot_stored)
         return stored
 
     def _snapshot_stored(self, future: LightFuture) -> None:
@@ -410,7 +412,7 @@ class Commands(Actor[CommandsMessage]):
         self._snapshots.refresh()
         self._report_soon()
         if self._missing and self._snapshots.index >= self._missing:
-            self._waits_for = None  # so that `flush` resumes `_replace_missing`
+            self._waits_for = None  # With nothing to wait for, `flush` resumes `_replace_missing`.
 
     def _restore(self) -> Script:
         """Replace the handler's state with the snapshot in the buffer."""

@@ -25,7 +25,7 @@ from coterie.actors.delivery.ack_sender import Acks
 from coterie.actors.delivery.dead_letters import Letters
 from coterie.actors.delivery.settings import DeliverySettings
 from coterie.actors.delivery.topic_queue import TopicQueue
-from coterie.actors.disk.lmdb_env import Damaged
+from coterie.actors.disk.lmdb_format import Damaged
 from coterie.actors.errors import RejectRecord, describe
 from coterie.actors.handler_messages import ALL_TOPICS, OF_PROCESS, Deliver, Delivered
 from coterie.actors.management.shown_letters import read_letter
@@ -37,9 +37,9 @@ from coterie.proto.command import CHANNELS
 from coterie.transport.bugs import BugLimiter, bug_of
 from coterie.transport.limits import FAILURES_EVERY, MAX_KEYS, Repeats, not_logged
 
-MAX_RECORDS: Final = 1024  # records in one `Deliver`
-FAR_BEHIND: Final = 32  # if this many records wait after a batch, one `Deliver` takes several batches
-MAX_IDLE_TOPICS: Final = 1024  # number of idle topics that stay in memory; the others are created again at the next publish
+MAX_RECORDS: Final = 1024  # One `Deliver` has at most this many records.
+FAR_BEHIND: Final = 32  # If this many records wait after a batch, one `Deliver` takes several batches.
+MAX_IDLE_TOPICS: Final = 1024  # This many idle topics stay in memory. The others are created again at their next publish.
 
 
 @attrs.define(eq=False)
@@ -53,10 +53,10 @@ class DeliveryContext:
     publish: Callable[[Publish], LightFuture]
     settings: DeliverySettings
     term: int = 0
-    held: int = 0  # bytes of records in the memory of all consumers
-    gaps: int = 0  # of all consumers
-    forgotten: int = 0  # named handlers that have ended, and have not returned in time
-    # The consumers that need a `flush`. The actor visits no others, so idle handlers cost nothing.
+    held: int = 0  # All consumers together hold this many bytes of records in memory.
+    gaps: int = 0  # This counts the gaps that all consumers together have skipped.
+    forgotten: int = 0  # This counts the named handlers that have ended and have not returned in time.
+    # These consumers need a `flush`. The actor visits no others, so idle handlers cost nothing.
     due: dict[Consumer, None] = attrs.field(factory=dict)
 
 
@@ -77,7 +77,8 @@ class Consumer:
         self._context, self._acks, self._metrics = context, acks, metrics
         self._settings = settings = context.settings
         self.node, self.log = context.actor.node, context.actor.log
-        self.name, self.pattern = name.partition(OF_PROCESS)[0], ALL_TOPICS  # all processes share their dead letters
+        # The name omits the process, so that all processes of a handler share their dead letters.
+        self.name, self.pattern = name.partition(OF_PROCESS)[0], ALL_TOPICS
         self.topics: dict[str, TopicQueue] = {}
         self.paused = self.closed = False
         self.unreported: dict[str, int] = {}
@@ -95,19 +96,19 @@ class Consumer:
         )
         self._repeats = Repeats(FAILURES_EVERY)
         self._bugs = BugLimiter(MAX_KEYS)
-        self._held = 0  # bytes of records in memory
-        self._ready: dict[str, None] = {}  # topics that may have records for the handler
-        self._unread: OrderedDict[str, None] = OrderedDict()  # topics that wait for a read of the buffer, which needs room in memory
-        self._retries: dict[str, float] = {}  # {topic: when the handler gets the failed record again}
-        self._failing: dict[str, TopicQueue] = {}  # topics in which the handler has not succeeded since its last failure
-        self._moved: dict[str, int] = {}  # {topic: cursor}, not sent to the buffer writer yet
-        self._unknown: list[tuple[int, int]] = []  # ranges (first, last) of log entries whose records are lost, not reported yet
+        self._held = 0  # This consumer holds this many bytes of records in memory.
+        self._ready: dict[str, None] = {}  # These topics may have records for the handler.
+        self._unread: OrderedDict[str, None] = OrderedDict()  # These topics wait for a read of the buffer, which needs room in memory.
+        self._retries: dict[str, float] = {}  # This maps a topic to the time when the handler gets its failed record again.
+        self._failing: dict[str, TopicQueue] = {}  # In these topics, the handler has not succeeded since its last failure.
+        self._moved: dict[str, int] = {}  # This maps topics to cursors that the buffer writer has not been sent yet.
+        self._unknown: list[tuple[int, int]] = []  # Each item is an unreported range (first, last) of log entries whose records are lost.
         self.handler: Any = None
-        self.handler_died = False  # a dead handler needs a warning, unlike a node that never had one
+        self.handler_died = False  # A dead handler needs a warning, unlike a node that never had a handler.
         self._end_logged = False
-        self._expire_at: float | None = None  # when the node stops keeping records for a named handler that has ended
-        self._handler_since = 0.0  # when the handler was registered, in monotonic seconds
-        self._give_up_at: float | None = None  # when the new handler gets the batches that the replaced one has not finished
+        self._expire_at: float | None = None  # At this monotonic time, the node stops keeping records for a named handler that has ended.
+        self._handler_since = 0.0  # The handler was registered at this time, in monotonic seconds.
+        self._give_up_at: float | None = None  # At this time, the new handler gets the batches that the replaced handler has not finished.
 
     def flush(self) -> None:
         if self._unknown and self.handler is not None:
@@ -142,7 +143,7 @@ class Consumer:
         """Wait up to the monotonic time `until` for the handler to finish its records."""
         for topic in self.topics.values():
             if topic.outstanding is not None:
-                with contextlib.suppress(Exception):  # the handler raised an error, died, or does not return, so its progress is unknown
+                with contextlib.suppress(Exception):  # If the handler raised an error, died, or does not return, its progress is unknown.
                     topic.outstanding.get(timeout=max(0.0, until - time.monotonic()))
                     self._advance(topic, Delivered.of(topic.outstanding).count)
         if self._moved:
@@ -262,7 +263,7 @@ class Consumer:
 
     def _removed(self, topic: TopicQueue, gaps: list[Gap]) -> None:
         """Skip the records that a read has found removed."""
-        for gap in gaps:  # several, until the writer knows of the handler and stops removing records
+        for gap in gaps:  # A read can find several gaps, because the writer removes records until it knows of the handler.
             self._skip_missing(topic, topic.cursor, gap.first_retained - 1)
 
     # -- the handler ----------------------------------------------------------------------------------------------------------
@@ -327,7 +328,7 @@ class Consumer:
                 self._deliver(topic)
                 if topic.idle and len(self.topics) > MAX_IDLE_TOPICS:
                     del self.topics[name]
-        while self._unread and self._make_room():  # without room, the handler's next answer continues here
+        while self._unread and self._make_room():  # If there is no room, the reads continue after the handler's next answer.
             if not self._context.actor.may_block:
                 self._context.due[self] = None
                 self._context.actor.finish_later()
@@ -375,12 +376,12 @@ class Consumer:
     def _done(self, name: str, future: LightFuture) -> None:
         topic = self.topics.get(name)
         if topic is None or topic.outstanding is not future:
-            return  # the handler was replaced, and the new handler gets the batch
+            return  # The handler was replaced, and the new handler gets the batch.
         topic.outstanding = None
         self._ready[name] = None
         if isinstance(future.error, pykka.ActorDeadError):
             if self.handler is not None and self.handler.actor_stopped.is_set():
-                # Only info: this also happens at each normal stop, and the status has a warning.
+                # The level is only info, because this also happens at each normal stop, and the status has a warning.
                 self.log.info("the handler actor has stopped; records wait for a new one")
                 self.set_handler(None, died=True)
             return

@@ -31,7 +31,7 @@ from coterie.transport.logs import Log
 
 _LOG: Final = Log("coterie.handler")
 
-MAX_COUNTED_TOPICS: Final = 1024  # the dead letters of all other topics share one counter
+MAX_COUNTED_TOPICS: Final = 1024  # This many topics get their own counter of dead letters. All other topics share one counter.
 OTHER_TOPICS: Final = "(further topics)"
 
 
@@ -81,10 +81,10 @@ class _PendingLetter:
     """A dead letter that is not committed yet."""
 
     publish: Publish
-    future: LightFuture | None = None  # the result of the current publish, None while the letter waits for the next attempt
-    due: float = 0.0  # when the next attempt begins, in monotonic seconds
-    refused: str = ""  # why the last attempt failed
-    in_doubt: bool = False  # the log may have it
+    future: LightFuture | None = None  # This is the result of the current publish, or None while the letter waits for the next attempt.
+    due: float = 0.0  # The next attempt begins at this time, in monotonic seconds.
+    refused: str = ""  # This text says why the last attempt failed.
+    in_doubt: bool = False  # This is true if the log may already have the letter.
 
 
 class Letters:
@@ -112,7 +112,7 @@ class Letters:
         written: Callable[[str, int], object],
     ) -> None:
         self.limit, self.topic = limit, topic
-        self.seen: dict[str, int] = {}  # {topic of the original records: number of dead letters in the log}
+        self.seen: dict[str, int] = {}  # This maps the topic of the original records to its number of dead letters in the log.
         self._node, self._handler, self._retry = node, handler, retry
         self._publish, self._when_done, self._written = publish, when_done, written
         self._pending: dict[str, _PendingLetter] = {}

@@ -11,8 +11,8 @@ from coterie.proto.status_warnings import StatusWarning
 class CommandsMoved:
     """Reports the progress of `Commands` to `Delivery`."""
 
-    channel: str  # the topic of the commands
-    acked: int  # index of the last command that this node acknowledges
-    delivered: int  # index of the last command that its handler has applied
+    channel: str  # This is the topic of the commands.
+    acked: int  # This is the index of the last command that this node acknowledges.
+    delivered: int  # This is the index of the last command that this node's handler has applied.
     warnings: tuple[StatusWarning, ...]
     counters: dict[str, int]

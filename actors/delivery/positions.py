@@ -16,18 +16,17 @@ from pathlib import Path
 from typing import Final
 
 from coterie.actors.disk.data_dir import refuse_lost, write_durably
-from coterie.actors.errors import StorageError, VersionMismatch
+from coterie.actors.errors import StorageError
 from coterie.actors.management.client import NodeClient
 from coterie.actors.management.node_api import StoredPosition
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture, gather
 
-OTHER_KEEPERS: Final = 4  # nodes besides the leader that store the positions, if this node doesn't know the quorum
-TIMEOUT: Final = 2.0  # seconds for one call
-RETRY: Final = 5.0  # seconds before the next report to a node that did not store the last one
-UPGRADE: Final = 60.0  # seconds before the next report to a node whose version doesn't support reports
-CHUNK: Final = 10_000  # topics in one call
-COMPACT_FROM: Final = 1 << 20  # bytes; a larger file is rewritten whenever its size has doubled
+OTHER_KEEPERS: Final = 4  # If this node doesn't know the quorum, this many nodes besides the leader store its positions.
+TIMEOUT: Final = 2.0  # One call may take this many seconds.
+RETRY: Final = 5.0  # A node that did not store a report gets the next one after this many seconds.
+CHUNK: Final = 10_000  # One call carries at most this many topics.
+COMPACT_FROM: Final = 1 << 20  # A file of more than this many bytes is rewritten whenever its size has doubled.
 
 
 class RemotePositions:
@@ -41,10 +40,10 @@ class RemotePositions:
 
     def __init__(self, node: str, client: NodeClient, topology: Callable[[], Topology]) -> None:
         self._node, self._client, self._topology = node, client, topology
-        self._lock = threading.RLock()  # reentrant, because a call may fail immediately, in the thread that made it
-        # {node that stores positions: positions that it lacks, or None if it lacks all}.
+        self._lock = threading.RLock()  # The lock is reentrant, because a call may fail immediately, in the thread that made it.
+        # This maps each node that stores our positions to the positions that it lacks, or to None if it lacks all.
         self._missing: dict[str, dict[str, int] | None] = {}
-        self._not_before: dict[str, float] = {}  # {node that stores positions: when it may get the next report}
+        self._not_before: dict[str, float] = {}  # This maps each such node to the monotonic time when it may get the next report.
 
     def report(self, moved: Mapping[str, int], everything: Callable[[], Mapping[str, int]]) -> None:
         """See `HandlerPositions.report`. Delivery calls this once a second."""
@@ -79,10 +78,11 @@ class RemotePositions:
 
     def _sent(self, keeper: str, calls: list[LightFuture], whole: bool) -> None:
         errors = [call.error for call in calls if call.error is not None]
-        pause = 0.0 if not errors else UPGRADE if isinstance(errors[0], VersionMismatch) else RETRY
+        pause = RETRY if errors else 0.0
         with self._lock:
             self._not_before[keeper] = time.monotonic() + pause
-            if errors or (not whole and calls[0].get(timeout=0)):  # the other node had no positions of this one, because it lost its disk
+            # The call failed, or the other node has lost its disk and had none of our positions.
+            if errors or (not whole and calls[0].get(timeout=0)):
                 self._missing[keeper] = None
 
     def recall(self, ends: bool, done: Callable[[dict[str, int] | None], object]) -> None:
@@ -102,7 +102,7 @@ def _latest(calls: list[LightFuture]) -> dict[str, int] | None:
     """
     answers: list[StoredPosition] = [call.get(timeout=0) for call in calls if call.error is None]
     known = [answer for answer in answers if answer.known]
-    if not known and any(call.error is not None and not isinstance(call.error, VersionMismatch) for call in calls):
+    if not known and any(call.error is not None for call in calls):
         return None
     found: dict[str, int] = {}
     for answer in known or answers:
@@ -197,7 +197,7 @@ class KeptPositions:
             return
         refuse_lost(self._path.parent)
         with self._path.open("ab") as file:
-            file.write(b"\n" + line)  # the newline comes first, in case a crash has cut off the line before
+            file.write(b"\n" + line)  # The newline comes first, in case a crash has cut off the previous line.
             size = file.tell()
         if size > max(COMPACT_FROM, self._compact_at):
             self._replace(self._read())
@@ -207,7 +207,8 @@ class KeptPositions:
         assert self._path is not None
         before = self._path.stat()
         write_durably(self._path, b"\n".join(_line(node, cursors) for node, cursors in kept.items()))
-        if os.geteuid() == 0 and before.st_uid != 0:  # root runs `coterie recover`, and the node's user must still be able to write
+        # When root runs `coterie recover`, the node's user must still be able to write the file.
+        if os.geteuid() == 0 and before.st_uid != 0:
             os.chown(self._path, before.st_uid, before.st_gid, follow_symlinks=False)
 
 

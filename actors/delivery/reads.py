@@ -29,12 +29,12 @@ from coterie.actors.tracing import Traced
 from coterie.proto.command import COMMANDS_TOPIC
 from coterie.transport.quota import Quota
 
-TICK: Final = 0.05  # seconds between checks for reads whose deadline has passed
-MAX_READS: Final = 1024  # reads in one message to the handler; between two messages, the handler can handle records
-MAX_READ_BYTES: Final = 16 << 20  # a message to the handler ends with the read that reaches this
-MAX_WAITING: Final = 65_536  # reads
-MAX_WAITING_BYTES: Final = 256 << 20  # of the reads without an answer, and again of those in the handler's inbox
-READ_BYTES: Final = 200  # memory that a read takes besides its op and data
+TICK: Final = 0.05  # The actor checks for reads past their deadline at this interval, in seconds.
+MAX_READS: Final = 1024  # One message to the handler has at most this many reads. Between two messages, the handler can handle records.
+MAX_READ_BYTES: Final = 16 << 20  # A message to the handler ends with the read that brings it to this many bytes.
+MAX_WAITING: Final = 65_536  # At most this many reads may wait.
+MAX_WAITING_BYTES: Final = 256 << 20  # Unanswered reads may take this many bytes, and those in the handler's inbox as many again.
+READ_BYTES: Final = 200  # A read takes this many bytes of memory besides its op and data.
 
 LINEARIZABLE: Final = "linearizable"
 LEASE: Final = "lease"
@@ -50,7 +50,7 @@ CHANNEL: Final = Channel(
     max_read_bytes=MAX_WAITING_BYTES,
 )
 
-# (leader id, whether the leader may rely on its lease, timeout in seconds) -> a future with ReadFrom
+# This function takes the leader's id, whether the leader may rely on its lease, and a timeout in seconds. Its future yields a `ReadFrom`.
 There = Callable[[str, bool, float], LightFuture]
 
 
@@ -108,27 +108,28 @@ class Reads(Actor[ReadsMessage]):
         super().__init__(node, on_crash)
         self._here, self._there, self._handled, self._timeout = here, there, handled, timeout
         self._unanswered = Quota(MAX_WAITING, MAX_WAITING_BYTES)
-        self._progress = CommandProgress(clock.now())  # as far as this actor knows
+        self._progress = CommandProgress(clock.now())  # This is the progress of the commands as far as this actor knows it.
         self._current = {
             kind: CurrentReads(CHANNEL, ChannelPorts(now=clock.now, when_done=self.when_done, read_index=ask), self._progress)
             for kind, ask in ((LINEARIZABLE, partial(self._ask_leader, False)), (LEASE, partial(self._ask_leader, True)))
         }
-        self._awaited = 0  # the last command that `handled` was asked about
-        self._ready: deque[Asked] = deque()  # for the handler
+        self._awaited = 0  # This is the index of the last command that `handled` was asked about.
+        self._ready: deque[Asked] = deque()  # These reads are ready to go to the handler.
         self._at_handler: list[Asked] = []
         self._handler: Any = None
-        self._in_inbox = Quota(MAX_WAITING, MAX_WAITING_BYTES)  # messages stay at a handler that hangs, also after their deadlines
-        self._changes = 0  # number of times that the handler was replaced
+        # Messages stay in the inbox of a handler that hangs, even after their deadlines.
+        self._in_inbox = Quota(MAX_WAITING, MAX_WAITING_BYTES)
+        self._changes = 0  # This counts how often the handler was replaced.
         self._topology = Topology()
         self._tick_at: float | None = None
-        self._batch: LightFuture | None = None  # the handler's answer to the current reads
+        self._batch: LightFuture | None = None  # This future yields the handler's answer to the current reads.
         self.counters = {"linearizable": 0, "lease": 0, "local": 0, "by round": 0, "by lease": 0, "questions": 0, "not answered": 0}
 
     def on_receive(self, message: ReadsMessage) -> Any:
         kind = message.__class__
         if isinstance(message, (Read, Traced)):
             if self.reply_to is None:
-                return None  # sent with `tell`, so nobody needs the answer, and an error would restart this actor
+                return None  # The read was sent with `tell`, so nobody needs the answer. An error would restart this actor.
             read, trace = (message.message, message.context) if isinstance(message, Traced) else (message, None)
             return self._read(read, trace, self.reply_to)
         if type(message) is Topology:
@@ -138,7 +139,7 @@ class Reads(Actor[ReadsMessage]):
         elif type(message) is SetHandler:
             self._handler, self._in_inbox = message.ref, Quota(MAX_WAITING, MAX_WAITING_BYTES)
             self._changes += 1
-            self._progress.applied = self._progress.committed = self._awaited = 0  # the new handler may have applied fewer commands
+            self._progress.applied = self._progress.committed = self._awaited = 0  # The new handler may have applied fewer commands.
             ready, self._ready = self._ready, deque()
             for reads in self._current.values():
                 reads.begin_again()
@@ -172,7 +173,8 @@ class Reads(Actor[ReadsMessage]):
                 read.reply.fail(Overloaded(f"read {read.op!r}: {slow}"))
                 self.counters["not answered"] += 1
         self._ready = deque(read for read in self._ready if not read.reply.done)
-        if all(read.reply.done for read in self._at_handler):  # so give the handler the next ones
+        # No caller waits for the current reads, so the handler can get the next ones.
+        if all(read.reply.done for read in self._at_handler):
             self._batch, self._at_handler = None, []
 
     def on_stop(self) -> None:
@@ -227,7 +229,7 @@ class Reads(Actor[ReadsMessage]):
 
     def _ask_leader(self, lease: bool, leader: str, timeout: float) -> LightFuture:
         self.counters["questions"] += 1
-        lease = lease and not self._topology.foreign  # go-cluster voters may elect another leader during the lease
+        lease = lease and not self._topology.foreign  # Voters that run go-cluster may elect another leader during the lease.
         question = self._here(lease) if leader == self.node else self._there(leader, lease, timeout)
         self.when_done(question, self._count)
         return question
@@ -239,14 +241,15 @@ class Reads(Actor[ReadsMessage]):
     def _commands_handled(self, commands: int, changes: int, future: LightFuture) -> None:
         progress = self._progress
         if changes != self._changes:
-            return  # the handler was replaced
+            return  # The handler was replaced after the question.
         if future.error is None:
             progress.applied = max(progress.applied, commands)
             return
         progress.error = future.error if isinstance(future.error, CoterieError) else NotLeader()
         for reads in self._current.values():
             reads.flush(clock.now())
-        progress.error, progress.committed, self._awaited = None, progress.applied, 0  # a snapshot may help later reads
+        # The error is cleared, since a snapshot may help later reads.
+        progress.error, progress.committed, self._awaited = None, progress.applied, 0
 
     # -- the handler ----------------------------------------------------------------------------------------------------------
 
@@ -269,10 +272,10 @@ class Reads(Actor[ReadsMessage]):
 
     def _handler_answered(self, handler: object, future: LightFuture) -> None:
         if self._batch is not future:
-            return  # these reads have timed out
+            return  # These reads have timed out.
         reads, self._at_handler, self._batch = self._at_handler, [], None
         dead = isinstance(future.error, pykka.ActorDeadError)
-        if dead and handler is not self._handler:  # another process has taken over, and may have applied fewer commands
+        if dead and handler is not self._handler:  # Another process has taken over, and may have applied fewer commands.
             self._add(reads)
             return
         if future.error is not None:
@@ -284,7 +287,7 @@ class Reads(Actor[ReadsMessage]):
             return
         for read, answer in zip(reads, answers, strict=True):
             if read.reply.done:
-                continue  # the read has timed out
+                continue  # The read has timed out.
             if answer.__class__ is bytes:
                 read.reply.set(answer)
             else:

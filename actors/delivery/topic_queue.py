@@ -29,21 +29,21 @@ class TopicQueue:
     """The waiting records of one topic, and the handler's progress in the topic."""
 
     topic: str
-    cursor: int  # sequence number of the next record to deliver
-    last: int  # sequence number of the last record that is known to exist
-    batches: deque[NewBatch] | tuple[()] = ()  # an empty deque would need most of the memory of an idle topic
-    held: int = 0  # bytes of the batches in memory
+    cursor: int  # This is the sequence number of the next record to deliver.
+    last: int  # This is the sequence number of the last record that is known to exist.
+    batches: deque[NewBatch] | tuple[()] = ()  # An idle topic has a tuple here, since an empty deque would be most of its memory.
+    held: int = 0  # The batches in memory have this many bytes.
 
-    # The `Deliver` that the handler is working on, and the handler's failures. Only `Delivery` uses these fields.
-    outstanding: LightFuture | None = None  # the answer to the current `Deliver`
-    started: float = 0.0  # when the current `Deliver` was sent, in monotonic seconds
+    # The remaining fields describe the `Deliver` that the handler is working on, and the handler's failures. Only `Delivery` uses them.
+    outstanding: LightFuture | None = None  # This future yields the answer to the current `Deliver`.
+    started: float = 0.0  # The current `Deliver` was sent at this time, in monotonic seconds.
     attempt: int = 1
-    error: BaseException | None = None  # the exception that the handler last raised for the record at the cursor
-    failures: int = 0  # how often the current handler has failed to handle that record
-    errors: int = 0  # number of failures since the handler last succeeded in this topic
-    raised: str = ""  # the type of the last exception
-    failing_since: float = 0.0  # when the handler first failed on the record at the cursor, in monotonic seconds
-    # When the handler first got the record at the cursor, in monotonic seconds. 0.0: the record is older than the handler.
+    error: BaseException | None = None  # The handler last raised this exception for the record at the cursor.
+    failures: int = 0  # The current handler has failed this many times on the record at the cursor.
+    errors: int = 0  # This counts the failures since the handler last succeeded in this topic.
+    raised: str = ""  # This text names the type of the last exception.
+    failing_since: float = 0.0  # The handler first failed on the record at the cursor at this time, in monotonic seconds.
+    # The handler first got the record at the cursor at this time, in monotonic seconds. It is 0.0 if the record is older than the handler.
     since: float = math.inf
 
     @property

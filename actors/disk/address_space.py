@@ -10,8 +10,8 @@ from typing import Final
 from coterie.transport.logs import Log
 
 LOG: Final = Log("coterie.disk")
-LOW: Final = 4 << 30  # bytes. glibc reserves up to 72 MiB for each thread
-STEP: Final = 64 << 20  # bytes by which a map exceeds its data under a limit, since threads need addresses too
+LOW: Final = 4 << 30  # An address space limit below this many bytes is low, since glibc reserves up to 72 MiB for each thread.
+STEP: Final = 64 << 20  # Under a limit, a map exceeds its data by only this many bytes, since threads need addresses too.
 
 
 def limit() -> int | None:
@@ -31,7 +31,7 @@ def warn_if_low() -> None:
 def has_room(size: int) -> bool:
     """Return whether this process can map `size` more bytes."""
     try:
-        mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE, prot=mmap.PROT_READ).close()  # read-only pages count as no memory
+        mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE, prot=mmap.PROT_READ).close()  # Read-only pages don't count as used memory.
     except (OSError, OverflowError):
         return False
     return True

@@ -33,7 +33,7 @@ class CrashFile:
         """Forget the last crash, and record the next one. Lock the directory first."""
         with contextlib.suppress(OSError):
             self._path.unlink(missing_ok=True)
-            if not faulthandler.is_enabled():  # it has only one file, which an application may have chosen
+            if not faulthandler.is_enabled():  # `faulthandler` has only one file, which the application may have chosen.
                 self._descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
                 faulthandler.enable(self._descriptor)
 

@@ -23,8 +23,8 @@ from typing import Final
 
 from coterie.actors.config.environment import DEVELOPMENT_ID
 from coterie.actors.disk import address_space
-from coterie.actors.disk.flush import flush
-from coterie.actors.disk.lmdb_env import Identity, sync_directory
+from coterie.actors.disk.flush import flush, sync_directory
+from coterie.actors.disk.lmdb_format import Identity
 from coterie.actors.disk.node_id import HARMLESS
 from coterie.actors.disk.os_errors import storage_errors
 from coterie.actors.disk.owners import give_back, refuse_shared
@@ -41,7 +41,7 @@ POSITIONS_FILE: Final = "positions.jsonl"
 HANDLERS_FILE: Final = "handlers.jsonl"
 DAMAGE_FILE: Final = "damaged.json"
 CACHE_FILE: Final = "saved-cache"
-RESERVE: Final = 64 << 20  # bytes of the disk that temporary files leave free, even with a smaller `disk_reserve`
+RESERVE: Final = 64 << 20  # Temporary files leave this many bytes of the disk free, even with a smaller `disk_reserve`.
 
 _open_directories: weakref.WeakSet[DataDir] = weakref.WeakSet()
 
@@ -102,7 +102,7 @@ class DataDir:
         if not os.fspath(repl_buffer_dir):
             return inside
         given = Path(repl_buffer_dir)
-        with contextlib.suppress(OSError):  # there is no buffer inside, or opening the given one reports the error
+        with contextlib.suppress(OSError):  # After an error, either no buffer is inside, or opening the given buffer reports the error.
             if names_in(inside) and not (given.exists() and names_in(given)):
                 return inside
         return given
@@ -200,7 +200,7 @@ def _take_lock(directory: Path) -> int:
             os.ftruncate(lock, 0)
             os.pwrite(lock, f"{os.getpid()}\n".encode(), 0)
         except OSError as error:
-            if error.errno != errno.ENOSPC:  # a node must start on a full disk, and the pid is only for error messages
+            if error.errno != errno.ENOSPC:  # A node must start on a full disk, and the pid is only for error messages.
                 raise
     except BaseException:
         os.close(lock)
@@ -226,7 +226,7 @@ def locked_for_reading(directory: Path) -> Iterator[None]:
         StorageError: A node is running there.
     """
     with contextlib.ExitStack() as stack:
-        with storage_errors(directory), contextlib.suppress(FileNotFoundError):  # a copy may have no lock
+        with storage_errors(directory), contextlib.suppress(FileNotFoundError):  # A copy of a directory may have no lock file.
             lock = os.open(directory / LOCK_FILE, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
             stack.callback(os.close, lock)
             _flock(directory, lock, fcntl.LOCK_SH, "Stop that node first, or use a copy of the directory")
@@ -251,7 +251,7 @@ def new_node_directory(path: str | os.PathLike[str], node_id: str) -> Iterator[I
         make_directory(directory)
         _refuse_full(directory)
         stack.callback(os.close, _take_lock(directory))
-        _own_as(directory, directory / LOCK_FILE)  # it stays even if the block fails
+        _own_as(directory, directory / LOCK_FILE)  # The lock file stays even if the block fails.
         _refuse_full(directory)
         identity = Identity(node_id, secrets.token_hex(16))
         try:
@@ -324,7 +324,7 @@ def write_durably(path: Path, content: bytes) -> None:
     """Replace a small file atomically, even across a crash. Raises OSError."""
     refuse_lost(path.parent)
     temporary = path.with_name(path.name + ".tmp")
-    temporary.unlink(missing_ok=True)  # may be left over from a crash, or be a link that an attacker placed
+    temporary.unlink(missing_ok=True)  # The file may be left over from a crash, or be a link that an attacker placed.
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
     with os.fdopen(descriptor, "wb") as file:
         file.write(content)

@@ -12,7 +12,7 @@ import os
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
-from coterie.actors.disk.lmdb_env import LmdbStore
+from coterie.actors.disk.lmdb_store import LmdbStore
 from coterie.actors.disk.pace import Pace, PaceMeter
 from coterie.actors.errors import StorageError
 from coterie.proto import warning_kinds
@@ -20,10 +20,10 @@ from coterie.proto.raft_messages import FULL, LOW
 from coterie.proto.status_warnings import StatusWarning
 from coterie.transport.logs import Log
 
-EVERY: Final = 0.25  # seconds between two checks
+EVERY: Final = 0.25  # The disks are checked at this interval, in seconds.
 LOG: Final = "raft"
-ROOM: Final = "room"  # the key of the warning about full disks
-SLOW: Final = "slow"  # the key of the warning about a slow disk
+ROOM: Final = "room"  # The warning about full disks has this key.
+SLOW: Final = "slow"  # The warning about a slow disk has this key.
 _NAMES: Final = {LOG: "Raft log", "buffer": "replication buffer"}
 _MEANS: Final = {
     LOG: "this node does not lead, vote or acknowledge until the disk answers. Check that disk and the kernel's log",
@@ -34,10 +34,10 @@ MAKE_ROOM: Final = (
     "delete rows with `coterie actors trim`, delete topics or lower the retention; the node continues by itself"
 )
 STORES_NOTHING: Final = "this node stores no new entries, because its disk is full; it continues by itself when there is space again"
-SHARE: Final = 8  # the reserve is at most 1/8 of the file system; a follower stores nothing more when only 1/8 of the reserve is free
-BURST: Final = 4 << 20  # bytes that one transaction may need; a follower keeps this much free, but at most half of its reserve
-OVERFLOW: Final = 16 << 20  # bytes of entries that a log may take beyond the room of the buffer, but at most the reserve
-ENOUGH: Final = 1.25  # a disk that was below its reserve has enough space again when this many times the reserve is free
+SHARE: Final = 8  # The reserve is at most 1/8 of the file system. A follower stops storing when only 1/8 of the reserve is free.
+BURST: Final = 4 << 20  # One transaction may need this many bytes. A follower keeps that much free, but at most half of its reserve.
+OVERFLOW: Final = 16 << 20  # A log may take this many bytes of entries beyond the room of the buffer, but at most the reserve.
+ENOUGH: Final = 1.25  # A disk that was below its reserve has enough space again when this many times the reserve is free.
 
 
 class Room(NamedTuple):
@@ -82,7 +82,7 @@ class Reserve:
         for name, store in self._stores.items():
             try:
                 self.rooms[name] = self._measure(store, self.rooms.get(name))
-            except (OSError, StorageError):  # the store is being closed, or its directory is missing; the store itself reports that
+            except (OSError, StorageError):  # The store is being closed, or its directory is missing. The store itself reports that.
                 continue
         rooms = self.rooms.values()
         return max((room.level for room in rooms), default=0), min((room.spare for room in rooms), default=1 << 60)
@@ -124,7 +124,7 @@ class Reserve:
             least = enough = int(reserve // SHARE * (ENOUGH if before is not None and before.level else 1))
         if store.full or free < least:
             return Room(free, reserve, FULL, 0)
-        spare = (free - least) // 2  # each record is stored twice: in the log and in the buffer
+        spare = (free - least) // 2  # Each record is stored twice: in the log and in the buffer.
         low = free < enough and free + min(credit, enough // 2) < enough
         return Room(free, reserve, LOW if low else 0, spare, credit)
 
@@ -171,8 +171,8 @@ class DiskWatch:
     ) -> None:
         self._stores, self._patience, self._report, self._log = stores, patience, report, log
         self._reserve = reserve or Reserve({}, 0)
-        self._since: dict[str, float] = {}  # when the hanging write of a store began
-        self._unseen: dict[str, float] = {}  # how many seconds of the current write don't count
+        self._since: dict[str, float] = {}  # This maps a store to the time when its hanging write began.
+        self._unseen: dict[str, float] = {}  # This maps a store to the seconds of its current write that don't count against the disk.
         self._looked = math.inf
         self._meter = PaceMeter()
         self.warnings: dict[str, StatusWarning] = {}
@@ -243,7 +243,7 @@ class DiskWatch:
         Args:
             elapsed: Seconds since the previous check.
         """
-        before = self._unseen.get(name, 0.0) if seconds > elapsed else 0.0  # a shorter write began after the previous check
+        before = self._unseen.get(name, 0.0) if seconds > elapsed else 0.0  # A write shorter than `elapsed` began after the previous check.
         self._unseen[name] = before + min(seconds, max(0.0, elapsed - EVERY))
         return self._unseen[name]
 

@@ -11,8 +11,9 @@ import os
 from pathlib import Path
 from typing import Final
 
-SYNC_BYTES: Final = 16 << 20  # a large file is synced in such steps, so that no sync of the Raft log waits for all of it
-_UNSUPPORTED: Final = frozenset({errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOTTY})  # network file systems, for example
+SYNC_BYTES: Final = 16 << 20  # A large file is synced in steps of this many bytes, so that no sync of the Raft log waits for all of it.
+# These errors mean that the file system lacks the call, as network file systems may.
+_UNSUPPORTED: Final = frozenset({errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOTTY})
 
 
 def flush(descriptor: int) -> None:
@@ -32,3 +33,15 @@ def flush_drive(path: Path) -> None:
     if hasattr(fcntl, "F_FULLFSYNC"):
         with path.open("rb", buffering=0) as file:
             flush(file.fileno())
+
+
+def sync_directory(path: Path) -> None:
+    """Make the names in a directory durable.
+
+    Otherwise a power failure could remove a file whose content was synced.
+    """
+    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        flush(descriptor)
+    finally:
+        os.close(descriptor)

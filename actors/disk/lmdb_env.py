@@ -1,42 +1,49 @@
-"""An LMDB environment for the log or the buffer (docs/internals/formats.md).
+"""An open LMDB environment for the log or the buffer (docs/internals/formats.md).
 
-One thread writes, and any thread may read. Values have checksums, since LMDB 0.9 has none. After a failed write the contents of the disk
-are uncertain. So no later write is allowed until the environment is opened again.
+One thread writes, and any thread may read. After a failed write the contents of the disk are uncertain. So no later write is allowed
+until the environment is opened again.
 """
 
 from __future__ import annotations
 
-import abc
 import contextlib
 import errno
-import math
 import os
 import struct
 import sys
-import tempfile
 import threading
 import time
 import weakref
-import zlib
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
-from functools import partial
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, Self, TypeVar
+from typing import TYPE_CHECKING, ClassVar, Final, NamedTuple, TypeVar
 
-import attrs
 import lmdb
 
-from coterie.actors.disk import address_space, lmdb_meta
-from coterie.actors.disk.flush import flush, flush_drive
+from coterie.actors.disk import address_space
+from coterie.actors.disk.flush import flush_drive, sync_directory
+from coterie.actors.disk.lmdb_format import (
+    DATA_FILE,
+    KEY_FORMAT,
+    KEY_INCARNATION,
+    KEY_NODE,
+    META,
+    Damaged,
+    Identity,
+    Layout,
+    pack_format,
+    seal,
+    unpack_format,
+    unpack_sealed,
+)
+from coterie.actors.disk.lmdb_full_disk import FullDiskDetector
 from coterie.actors.disk.lmdb_meta import Headers, Reach
+from coterie.actors.disk.lmdb_opening import CORRUPT, READ_ONLY, describe_failure, missing_bytes, open_engine, prepare_directory
 from coterie.actors.disk.os_errors import Inaccessible
 from coterie.actors.disk.pace import Commit
-from coterie.actors.disk.platform_files import names_in
-from coterie.actors.disk.rewriting import refuse_unfinished
 from coterie.actors.errors import DiskFull, Overloaded, StorageError
-from coterie.actors.reserve import SHARE, is_small, spare
-from coterie.proto.errors import WireError
+from coterie.actors.reserve import is_small, spare
 
 if TYPE_CHECKING:
     Database = lmdb._Database
@@ -44,81 +51,10 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-DATA_FILE: Final = "data.mdb"
-COPY_FILE: Final = "data.mdb.compact"  # exists while `coterie compact` runs
 DEFAULT_MAP_BYTES: Final = 1 << 30
-META: Final = "meta"  # the database with the format and the owner
-CLOSE_PATIENCE: Final = 3.0  # seconds
-FULL_BYTES: Final = 256 << 10  # if a write fails with less free space than this, we treat the disk as full
-RECENTLY_FULL: Final = 60.0  # seconds after that, during which one I/O error counts as a full disk too
-# A failed write of the node's other store, or a temporary file, can fill a disk for a moment. So while fewer than NEARLY_FULL bytes are
-# free, DOUBTFUL_WRITES I/O errors in a row count as a full disk too.
-NEARLY_FULL: Final = 256 << 20
-DOUBTFUL_WRITES: Final = 3
-HEADROOM: Final = 4  # before a long read, the map has at least this many times the size of the data
-MOST_UNWRITTEN: Final = 4 << 30  # an intact file ends at most this many bytes before its last page
-RECENT_COMMITS: Final = 32  # the quickest of so many shows the latency of the disk
-HARMLESS: Final = frozenset({"lock.mdb"})  # names that a new environment may find in its directory
-
-READ_ONLY: Final = {"readonly": True, "lock": False, "create": False}  # arguments of `lmdb.open`
-
-KEY_FORMAT: Final = b"format"
-KEY_NODE: Final = b"node_id"
-KEY_INCARNATION: Final = b"incarnation_id"
-
-_CRC = struct.Struct(">I")
-_FORMAT = struct.Struct(">I")
-
-CORRUPT: Final = (lmdb.CorruptedError, lmdb.PageNotFoundError, lmdb.InvalidError, lmdb.VersionMismatchError, lmdb.PanicError)
-
-
-class Damaged(StorageError):
-    """The files in directory `path` are damaged. The next start keeps what is intact."""
-
-    def __init__(self, path: Path, text: str) -> None:
-        super().__init__(text)
-        self.path = path
-
-
-class Identity(NamedTuple):
-    """The owner of the files: a node, and the random id of its data directory."""
-
-    node_id: str
-    incarnation_id: str
-
-
-@attrs.define(frozen=True)
-class Layout:
-    """The databases of an environment.
-
-    Attributes:
-        kind, format: Name and version, stored in the environment.
-        metasync: If False, a power failure may lose the latest transactions, but no part of a transaction.
-        remedy: What an operator can do about damage. Continues the sentence "To repair it, …".
-        later: Databases that a later version of coterie added to the same format. Missing ones are created.
-        optional: Like `later`, but in a read-only environment they may be missing, since nothing refers to them yet.
-        newest: The highest format that this version reads and that `raise_format` may set.
-        large: Databases of which an opening can't check all pages, and how much it checks. Their readers must notice hidden rows.
-    """
-
-    kind: str
-    format: int
-    databases: tuple[str, ...]
-    metasync: bool
-    remedy: str
-    later: tuple[str, ...] = ()
-    optional: tuple[str, ...] = ()
-    newest: int = 0
-    large: Mapping[str, Reach] = attrs.field(factory=dict, eq=False)
-
-    @property
-    def known(self) -> int:
-        """The highest format that this version reads."""
-        return max(self.format, self.newest)
-
-    @property
-    def all_databases(self) -> tuple[str, ...]:
-        return (META, *self.databases, *self.later, *self.optional)
+CLOSE_PATIENCE: Final = 3.0  # Closing waits this many seconds for the disk to answer.
+HEADROOM: Final = 4  # Before a long read, the map has at least this many times the size of the data.
+RECENT_COMMITS: Final = 32  # The quickest of this many recent commits shows the latency of the disk.
 
 
 class Usage(NamedTuple):
@@ -129,30 +65,8 @@ class Usage(NamedTuple):
     """
 
     map_bytes: int
-    used_bytes: int  # used part of the file, including free pages
+    used_bytes: int  # This is the size of the file's used part, including free pages.
     growths: int
-
-
-def seal(key: bytes, body: bytes) -> bytes:
-    """Return `body` prefixed with a CRC-32 of key and body (4 bytes, big-endian)."""
-    return _CRC.pack(zlib.crc32(body, zlib.crc32(key))) + body
-
-
-def unseal(key: bytes, value: bytes) -> bytes | None:
-    """Return the body, or None if the checksum does not match the key and the body."""
-    body = value[4:]
-    return body if value[:4] == _CRC.pack(zlib.crc32(body, zlib.crc32(key))) else None
-
-
-def unpack_sealed(key: bytes, value: bytes, unpack: Callable[[bytes], T]) -> T:
-    """Check and unpack a value. Raises ValueError with the reason if it is damaged."""
-    body = unseal(key, value)
-    if body is None:
-        raise ValueError("its checksum does not match")
-    try:
-        return unpack(body)
-    except (struct.error, WireError) as error:
-        raise ValueError(str(error)) from error
 
 
 class LmdbEnvironment:
@@ -163,26 +77,25 @@ class LmdbEnvironment:
 
     def __init__(self, path: Path, layout: Layout, environment: lmdb.Environment, map_bytes: int, read_only: bool = False) -> None:
         self.path, self.layout, self._file = path, layout, path / DATA_FILE
-        self._name = f"{layout.kind} in {path}"  # used in error messages
+        self._name = f"{layout.kind} in {path}"  # Error messages use this name.
         self._environment, self._map_bytes = environment, map_bytes
         self._databases: dict[str, Database] = {}
         self._growths = 0
         self._failure: StorageError | None = None
         self._closed, self.read_only = False, read_only
-        self._writing = threading.Lock()  # held during a write or a sync
-        self.last_commit: Commit | None = None  # any thread may read it
+        self._writing = threading.Lock()  # This lock is held during a write or a sync.
+        self.last_commit: Commit | None = None  # Any thread may read this field.
         self._recent: deque[Commit] = deque(maxlen=RECENT_COMMITS)
-        self._busy_since = 0.0  # when the current write or sync began, 0.0 if there is none
+        self._busy_since = 0.0  # The current write or sync began at this monotonic time. It is 0.0 if none is running.
         self._released = False
-        self._full_since = 0.0  # when writes began to fail because the disk was full, 0.0 if the latest write succeeded
-        self._seen_full_at = -math.inf  # when the latest write failed, if the disk was then full
-        self._doubtful_writes = 0  # The number of writes in a row that have failed although some space was left.
+        self._full_since = 0.0  # Writes began to fail on a full disk at this time. It is 0.0 if the latest write succeeded.
+        self._full_disk = FullDiskDetector(path)
         self._survives_full_disk = False
         self.on_damage: Callable[[Damaged], object] = lambda error: None
-        self._gate = threading.Condition()  # LMDB's map can grow only while nobody reads
+        self._gate = threading.Condition()  # LMDB's map can grow only while nobody reads, so readers pass this gate.
         self._readers = 0
-        self._growing = False  # True makes new readers wait until the map has grown
-        self._long_reads: list[Callable[[], object]] = []  # each function ends one long read
+        self._growing = False  # While this is true, new readers wait until the map has grown.
+        self._long_reads: list[Callable[[], object]] = []  # Each function in this list ends one long read.
 
     @classmethod
     def open(
@@ -197,11 +110,11 @@ class LmdbEnvironment:
             StorageError: The directory can't be used, belongs to another node, or has a newer format.
             Damaged: The contents are damaged.
         """
-        created = not read_only and _prepare(path, layout)
+        created = not read_only and prepare_directory(path, layout)
         try:
             engine = open_engine(path, layout, 0, **READ_ONLY) if read_only else open_engine(path, layout, map_bytes)
         except (lmdb.Error, OSError) as error:
-            raise StorageError(_describe(path, layout, "cannot be opened", error)) from error
+            raise StorageError(describe_failure(path, layout, "cannot be opened", error)) from error
         environment = cls(path, layout, engine, engine.info()["map_size"], read_only)
         try:
             # LMDB reads through a memory map, and a read beyond the end of the file kills the process. So we pad a short file with zeros,
@@ -247,7 +160,7 @@ class LmdbEnvironment:
 
     def failure(self, what: str, error: Exception) -> StorageError:
         """Return the error for a failure of LMDB or of the disk."""
-        text = _describe(self.path, self.layout, what, error)
+        text = describe_failure(self.path, self.layout, what, error)
         if isinstance(error, lmdb.MemoryError):
             return Inaccessible(text)
         return self._found(text) if isinstance(error, CORRUPT) else StorageError(text)
@@ -335,25 +248,25 @@ class LmdbEnvironment:
                         with self._environment.begin(write=True) as transaction:
                             result = work(transaction)
                             began = time.monotonic()
-                        if self.layout.metasync:  # LMDB writes the page that commits with O_DSYNC, which leaves it in a Mac's drive cache
+                        if self.layout.metasync:  # LMDB writes the page that commits with O_DSYNC, which leaves it in a Mac's drive cache.
                             flush_drive(self._file)
                         ended = time.monotonic()
                         self.last_commit = Commit(ended, ended - began)
                         self._recent.append(self.last_commit)
                         self._full_since = 0.0
-                        self._doubtful_writes = 0
+                        self._full_disk.note_success()
                         return result
                     except lmdb.MapFullError:
                         self._grow()
                     except lmdb.Error as error:
-                        if not (self._survives_full_disk and self._lacked_space(error)):
+                        if not (self._survives_full_disk and self._full_disk.lacked_space(error)):
                             raise
                         self._full_since = self._full_since or self._busy_since
                         self._release_space()
                         self._reclaim_pages()
                         raise DiskFull(f"{self._name}: the disk is full; nothing was written") from error
         except (lmdb.Error, OSError) as error:
-            reason = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)) if self._is_full(error) else error
+            reason = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)) if self._full_disk.is_full(error) else error
             self._failure = self.failure("writing failed", reason)
             raise self._failure from error
 
@@ -373,7 +286,7 @@ class LmdbEnvironment:
         """
         stored = transaction.get(KEY_FORMAT, db=self._databases[META])
         if self.unpack("its format version", KEY_FORMAT, stored, unpack_format)[1] < version:
-            transaction.put(KEY_FORMAT, seal(KEY_FORMAT, self._pack_format(version)), db=self._databases[META])
+            transaction.put(KEY_FORMAT, seal(KEY_FORMAT, pack_format(self.layout.kind, version)), db=self._databases[META])
 
     @contextlib.contextmanager
     def _busy(self) -> Iterator[None]:
@@ -389,7 +302,8 @@ class LmdbEnvironment:
         """Make writes wait, so that another process can open the file for reading."""
         with self._writing:
             self._check_open()
-            if missing := missing_bytes(self._file, self._environment):  # see `open`
+            # A read beyond the end of a short file would kill the other process (see `open`).
+            if missing := missing_bytes(self._file, self._environment):
                 os.truncate(self._file, self._file.stat().st_size + missing)
             yield
 
@@ -406,7 +320,7 @@ class LmdbEnvironment:
         with self._writing:
             self._check_open()
             try:
-                # Far more, or the next long read would end this one.
+                # The map grows far beyond the data, because otherwise the next long read would end this one.
                 while self._map_bytes < HEADROOM * wanted and address_space.has_room(self._map_bytes):
                     self._grow()
             except lmdb.Error as error:
@@ -428,7 +342,7 @@ class LmdbEnvironment:
         with self._gate:
             try:
                 self._gate.wait_for(lambda: not self._readers)
-                if not address_space.has_room(step):  # LMDB drops the old map first, so nobody could read after its failure
+                if not address_space.has_room(step):  # LMDB drops the old map first, so nobody could read after a failed attempt to grow.
                     raise lmdb.MemoryError(f"its map cannot grow to {(self._map_bytes + step) >> 20} MiB")
                 self._environment.set_mapsize(self._map_bytes + step)
                 self._map_bytes += step
@@ -438,7 +352,7 @@ class LmdbEnvironment:
                 self._gate.notify_all()
 
     def _end_long_reads(self) -> None:
-        for end in tuple(self._long_reads):  # without holding the gate, which each reader needs to end its read
+        for end in tuple(self._long_reads):  # This loop must not hold the gate, which each reader needs to end its read.
             end()
 
     # -- a slow or full disk ----------------------------------------------------------------------------------------------------------
@@ -493,7 +407,7 @@ class LmdbEnvironment:
             if room >= size or is_small(self.path, written + size):
                 return
             room = max(0, room) + self.reusable()
-        except OSError:  # the directory is gone, which the supervisor reports
+        except OSError:  # The directory is gone, which the supervisor reports.
             return
         if room < size:
             needs = f"after {written / 2**20:.1f} MiB, the next of its parts needs" if written else "it needs"
@@ -504,7 +418,7 @@ class LmdbEnvironment:
 
     def size_of(self, transaction: Transaction, name: str) -> int:
         """Return the bytes of the pages that a database uses."""
-        if name not in self._databases:  # an optional one
+        if name not in self._databases:  # An optional database may be missing.
             return 0
         table = transaction.stat(self._databases[name])
         return (table["branch_pages"] + table["leaf_pages"] + table["overflow_pages"]) * table["psize"]
@@ -521,36 +435,11 @@ class LmdbEnvironment:
 
     def _reclaim_pages(self) -> None:
         """Commit twice, so that LMDB can reuse the pages that the latest writes freed."""
-        self._end_long_reads()  # long reads keep pages in use
+        self._end_long_reads()  # Long reads keep pages in use.
         with contextlib.suppress(lmdb.Error):
             for _ in range(2):
                 with self._environment.begin(write=True, db=self._databases[META]) as transaction:
                     transaction.put(KEY_FORMAT, transaction.get(KEY_FORMAT) or b"")
-
-    def _lacked_space(self, error: Exception) -> bool:
-        """Like `_is_full`, but somebody may have freed a full disk since the write.
-
-        A broken disk fails the next writes too.
-        """
-        now = time.monotonic()
-        was_full = now - self._seen_full_at < RECENTLY_FULL
-        is_full = self._is_full(error)
-        self._seen_full_at = now if is_full else -math.inf
-        self._doubtful_writes = 0 if is_full else self._doubtful_writes + 1
-        may_have_been_full = self._doubtful_writes <= DOUBTFUL_WRITES and self._is_full(error, NEARLY_FULL)
-        return is_full or may_have_been_full or (was_full and os.strerror(errno.EIO) in str(error))
-
-    def _is_full(self, error: Exception, least: int = FULL_BYTES) -> bool:
-        if os.strerror(errno.ENOSPC) in str(error):
-            return True
-        if os.strerror(errno.EIO) not in str(error):  # LMDB reports an incomplete write as an "Input/output error"
-            return False
-        try:
-            system = os.statvfs(self.path)
-        except OSError:
-            return False
-        has_reserve = least > FULL_BYTES and system.f_bavail >= system.f_blocks // SHARE  # No reserve is larger than this share.
-        return system.f_bavail * system.f_frsize < least and not has_reserve
 
     # -- closing ----------------------------------------------------------------------------------------------------------------------
 
@@ -654,7 +543,7 @@ class LmdbEnvironment:
 
     def _create(self, identity: Identity) -> None:
         records = (
-            (KEY_FORMAT, self._pack_format(self.layout.format)),
+            (KEY_FORMAT, pack_format(self.layout.kind, self.layout.format)),
             (KEY_NODE, identity.node_id.encode()),
             (KEY_INCARNATION, identity.incarnation_id.encode()),
         )
@@ -663,211 +552,3 @@ class LmdbEnvironment:
                 self._databases[name] = self._environment.open_db(name.encode(), txn=transaction)
             for key, body in records:
                 transaction.put(key, seal(key, body), db=self._databases[META])
-
-    def _pack_format(self, version: int) -> bytes:
-        return _FORMAT.pack(version) + self.layout.kind.encode()
-
-
-class LmdbStore(abc.ABC):
-    """The common base class of the Raft log and the replication buffer."""
-
-    layout: ClassVar[Layout]
-
-    def __init__(self, environment: LmdbEnvironment) -> None:
-        self._environment = environment
-
-    @classmethod
-    def open(cls, path: Path, identity: Identity, map_bytes: int = DEFAULT_MAP_BYTES) -> Self:
-        """Open or create the store in directory `path`, as `LmdbEnvironment.open` does."""
-        return cls._loaded(LmdbEnvironment.open(path, cls.layout, identity, map_bytes))
-
-    @classmethod
-    def open_read_only(cls, path: Path, identity: Identity) -> Self:
-        """Open the store of a stopped node for reading. This changes nothing on disk."""
-        return cls._loaded(LmdbEnvironment.open(path, cls.layout, identity, read_only=True))
-
-    @classmethod
-    def _loaded(cls, environment: LmdbEnvironment) -> Self:
-        store = cls(environment)
-        try:
-            store._load()
-        except BaseException:
-            store.close()
-            raise
-        return store
-
-    @abc.abstractmethod
-    def _load(self) -> None:
-        """Load the data that stays in memory."""
-
-    @property
-    def path(self) -> Path:
-        return self._environment.path
-
-    @property
-    def full(self) -> bool:
-        return self._environment.full
-
-    @property
-    def released(self) -> bool:
-        return self._environment.released
-
-    @property
-    def identity(self) -> Identity:
-        return self._environment.identity
-
-    def paused(self) -> contextlib.AbstractContextManager[None]:
-        return self._environment.paused()
-
-    def pinned(self, end: Callable[[], object]) -> contextlib.AbstractContextManager[object]:
-        """Keep writes from reusing the present pages. Leave the context soon after `end`."""
-        return self._environment.read(end)
-
-    def make_headroom(self) -> None:
-        self._environment.make_headroom()
-
-    def copy_to(self, descriptor: int) -> None:
-        self._environment.copy_to(descriptor)
-
-    def usage(self) -> Usage:
-        return self._environment.usage()
-
-    def reusable(self) -> int:
-        return self._environment.reusable()
-
-    def stalled(self, now: float) -> float:
-        return self._environment.stalled(now)
-
-    @property
-    def last_commit(self) -> Commit | None:
-        return self._environment.last_commit
-
-    def survive_full_disk(self) -> None:
-        self._environment.survive_full_disk()
-
-    def report_damage(self, report: Callable[[Damaged], object]) -> None:
-        """Call `report` in each thread that meets damage, whoever catches the error."""
-        self._environment.on_damage = report
-
-    def close(self) -> None:
-        self._environment.close()
-
-
-def unpack_format(body: bytes) -> tuple[str, int]:
-    """Return the kind of the environment and its format version."""
-    return body[4:].decode(), _FORMAT.unpack_from(body)[0]
-
-
-def sync_directory(path: Path) -> None:
-    """Make the names in a directory durable.
-
-    Otherwise a power failure could remove a file whose content was synced.
-    """
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        flush(descriptor)
-    finally:
-        os.close(descriptor)
-
-
-def _prepare(path: Path, layout: Layout) -> bool:
-    """Create the directory, and return whether the environment is new.
-
-    Raises:
-        StorageError: The directory can't be used, or contains other files.
-    """
-    refuse_unfinished(path)
-    try:
-        path.mkdir(mode=0o700, exist_ok=True)
-        (path / COPY_FILE).unlink(missing_ok=True)  # a crash may have left it
-        present = names_in(path)
-    except OSError as error:
-        raise StorageError(f"{layout.kind} in {path}: {error.strerror}. Name a directory that this user can create and write") from error
-    if DATA_FILE in present:
-        return False
-    if present - HARMLESS:
-        raise StorageError(
-            f"{layout.kind} in {path}: the directory contains other files ({min(present - HARMLESS)}). Name an empty directory"
-        )
-    return True
-
-
-def open_engine(path: Path, layout: Layout, map_bytes: int, **more: Any) -> lmdb.Environment:
-    """Open LMDB with our file format.
-
-    Args:
-        more: More arguments for `lmdb.open`.
-
-    Raises:
-        Damaged: The latest transaction may be missing, and the layout does not allow that.
-        Inaccessible: The file doesn't fit into the address space, or `coterie compact` has not finished.
-        lmdb.Error, OSError.
-    """
-    refuse_unfinished(path)
-    data = path.resolve() / DATA_FILE
-    size = data.stat().st_size if data.exists() else 0
-    if layout.metasync and size:
-        problem = lmdb_meta.damage(data)
-        if problem:
-            raise Damaged(
-                path, f"{layout.kind} in {data}: {problem}, so its last transaction may be missing. To repair it, {layout.remedy}"
-            )
-    modest = (size // address_space.STEP + 2) * address_space.STEP
-    if address_space.limit() is None:
-        with contextlib.suppress(lmdb.MemoryError):  # a `map_bytes` of 0 means the size of the last writer's map, which may be huge
-            return _open_mapped(data, layout, map_bytes, **more)
-    try:
-        return _open_mapped(data, layout, min(map_bytes or modest, modest), **more)
-    except lmdb.MemoryError as error:
-        if size and (claimed := lmdb_meta.claimed_bytes(data)) > size + MOST_UNWRITTEN:
-            text = f"{layout.kind} in {data}: has {size} bytes, but its meta page says {claimed}. To repair it, {layout.remedy}"
-            raise Damaged(path, text) from error
-        raise Inaccessible(f"{layout.kind} in {path}: cannot be mapped into memory. {address_space.remedy()}") from error
-
-
-def _open_mapped(data: Path, layout: Layout, map_bytes: int, **more: Any) -> lmdb.Environment:
-    # LMDB writes to its lock file even when it only reads. If the disk hangs, that stops the whole process, since py-lmdb holds the
-    # interpreter lock. So we create the lock file in memory, beside a link to the data. The name of the lock file is deleted at once.
-    # `DataDir` allows only one process to open the environment.
-    memory = "/dev/shm"
-    with tempfile.TemporaryDirectory(prefix="coterie-", dir=memory if os.access(memory, os.W_OK | os.X_OK) else None) as directory:
-        (Path(directory) / DATA_FILE).symlink_to(data)
-        opener = partial(
-            lmdb.open,
-            directory,
-            map_size=map_bytes,
-            max_dbs=len(layout.all_databases),
-            mode=0o600,
-            sync=True,
-            metasync=layout.metasync,
-            # Without this, a follower with a cold cache reads a backlog page by page, falls behind the others, and can lose its leases.
-            readahead=True,
-            **more,
-        )
-        # py-lmdb 3 has two engines, and an environment variable can select the newer one. All py-lmdb versions since 1.6 read the format
-        # of the older engine.
-        if hasattr(lmdb.Environment, "lib_version"):
-            return opener(lib_version=0)
-        if lmdb.version()[:2] != (0, 9):
-            raise lmdb.Error(f"this py-lmdb is built with LMDB {lmdb.version()}, but coterie needs the file format of LMDB 0.9")
-        return opener()
-
-
-def missing_bytes(file: Path, engine: lmdb.Environment) -> int:
-    """Return how many bytes the file is shorter than its header says."""
-    return max(0, (engine.info()["last_pgno"] + 1) * engine.stat()["psize"] - file.stat().st_size)
-
-
-def _describe(path: Path, layout: Layout, what: str, error: Exception) -> str:
-    text = str(error)
-    if isinstance(error, lmdb.DiskError) or "No space left" in text:
-        remedy = "Free space on that file system, then start the node again"
-    elif isinstance(error, lmdb.MemoryError):
-        remedy = address_space.remedy()
-    elif isinstance(error, CORRUPT):
-        remedy = f"To repair it, {layout.remedy}"
-    elif isinstance(error, (PermissionError, lmdb.ReadonlyError)) or "Permission denied" in text:
-        remedy = "Name a directory that this user can create and write"
-    else:
-        remedy = "Check the disk and the kernel's log, then start the node again"
-    return f"{layout.kind} in {path}: {what}: {text}. {remedy}"

@@ -21,17 +21,19 @@ from coterie.actors.disk.os_errors import Inaccessible
 from coterie.actors.errors import StorageError
 
 MAGIC: Final = 0xBEEFC0DE
-LEAKED: Final = 1 << 16  # an intact file has at most this many pages more than twice the pages in use
-MAX_DEPTH: Final = 32  # the deepest tree that LMDB reads
-BRANCH, LEAF, LARGE = 0x01, 0x02, 0x04  # flags of a page
-OVERFLOW, TABLE = 0x01, 0x02  # flags of a node: the value is on separate pages; the value is the head of a table
+LEAKED: Final = 1 << 16  # An intact file has at most twice the pages in use, plus this many pages.
+MAX_DEPTH: Final = 32  # LMDB reads no tree that is deeper than this.
+BRANCH, LEAF, LARGE = 0x01, 0x02, 0x04  # These are the flags of a page.
+OVERFLOW, TABLE = 0x01, 0x02  # These node flags mean that the value is on separate pages, or is the head of a table.
 
-_PAGE = struct.Struct("@NHHHH")  # page number, padding, flags, end of the node offsets, start of the nodes
-_LARGE = struct.Struct("@NHHI")  # page number, padding, flags, number of pages of this value
-_NODE = struct.Struct("@HHHH")  # two halves of a size or page number, flags or the rest of the page number, length of the key
-_META = struct.Struct("@IIPN")  # magic, version, address, size of the map; followed by the two tables
+# A page's header holds its number, padding, flags, the end of the node offsets, and the start of the nodes.
+_PAGE = struct.Struct("@NHHHH")
+_LARGE = struct.Struct("@NHHI")  # A large value's header holds the page number, padding, flags, and the value's number of pages.
+# A node's header holds two halves of a size or page number, then flags or the rest of the page number, then the key's length.
+_NODE = struct.Struct("@HHHH")
+_META = struct.Struct("@IIPN")  # A meta page holds the magic, version, address and size of the map, followed by two tables.
 _TABLE = struct.Struct("@IHHNNNNN")
-_END = struct.Struct("@NN")  # last page, transaction
+_END = struct.Struct("@NN")  # A meta page ends with the numbers of the last page and of the transaction.
 _NUMBER = struct.Struct("@N")
 _NO_PAGE: Final = sys.maxsize * 2 + 1  # An empty table has this root.
 
@@ -45,7 +47,7 @@ class Reach(Enum):
 
 
 class _Table(NamedTuple):
-    padding: int  # in the table of free pages, this is the size of a page in bytes
+    padding: int  # In the table of free pages, this field is the size of a page in bytes.
     flags: int
     depth: int
     branches: int
@@ -125,26 +127,28 @@ class _Pages:
         self._page_bytes = first.free.padding
         second = self._meta(self._page_bytes)
         if first.format[0] != MAGIC or second.format[0] != MAGIC:
-            return ""  # LMDB refuses the file
+            return ""  # LMDB itself refuses such a file.
         if any(a != b for a, b in ((first.format, second.format), (first.free[:2], second.free[:2]), (first.main[:2], second.main[:2]))):
             return "its two meta pages contradict each other"
         newer, older = (first, second) if first.transaction >= second.transaction else (second, first)
         try:
             self._compare(newer)
-        except (_Unreadable, struct.error, TypeError, IndexError) as error:  # the last two: a list of pages has a wrong size
+        except (_Unreadable, struct.error, TypeError, IndexError) as error:
+            # TypeError and IndexError mean that a list of pages has a wrong size.
             return f"the meta page of transaction {newer.transaction} is damaged ({error})"
         try:
             hidden = self._latest_freed(older)
         except (_Unreadable, _CutOff, struct.error):
-            return ""  # LMDB does not use that page
+            return ""  # LMDB does not use the older meta page.
         return f"the meta page of transaction {hidden} has a wrong transaction number" if hidden > newer.transaction else ""
 
     def _compare(self, meta: _Meta) -> None:
         """Raise _Unreadable if a meta page contradicts the pages that it refers to."""
         freed = self._latest_freed(meta)
-        if freed != meta.transaction and meta.transaction > 1:  # the first transaction frees nothing
+        if freed != meta.transaction and meta.transaction > 1:  # The first transaction frees nothing.
             raise _Unreadable(f"its pages belong to transaction {freed}")
-        lists = [memoryview(value).cast("P") for _, _, value in self._nodes(meta, meta.free.root)]  # a count, then the page numbers
+        # Each list holds a count, followed by the page numbers.
+        lists = [memoryview(value).cast("P") for _, _, value in self._nodes(meta, meta.free.root)]
         if any(meta.main.root in pages[1 : 1 + pages[0]] for pages in lists):
             raise _Unreadable("it refers to a free page")
         tables = [_Table(*_TABLE.unpack_from(value)) for _, flags, value in self._nodes(meta, meta.main.root) if flags & TABLE]
@@ -165,12 +169,12 @@ class _Pages:
     def _nodes(self, meta: _Meta, number: int, depth: int = 0) -> Iterator[tuple[bytes, int, bytes]]:
         """Yield key, flags and value of all records below this page, in key order."""
         if not depth and number == _NO_PAGE:
-            return  # an empty table
+            return  # The table is empty.
         if number > meta.last_page or depth > MAX_DEPTH:
             raise _Unreadable(f"page {number} does not exist")
         page = self._read(number * self._page_bytes, self._page_bytes)
         if not any(page):
-            raise _CutOff  # `LmdbEnvironment` has filled a truncated file with zeros
+            raise _CutOff  # `LmdbEnvironment` has filled a truncated file with zeros.
         own, _, kind, end, _ = _PAGE.unpack_from(page)
         if own != number or not kind & (BRANCH | LEAF):
             raise _Unreadable(f"page {number} is not part of a tree")
@@ -210,7 +214,7 @@ class Headers(_Pages):
             self._start = next((meta for meta in map(self._meta, (0, page_bytes)) if meta.transaction == transaction), None)
         self._path = path
         self._page_bytes = page_bytes
-        self._taken = bytearray()  # 1 for each page that is known to be used or free
+        self._taken = bytearray()  # This array has a 1 for each page that is known to be used or free.
 
     def problem(self, only: bytes | None = None) -> str:
         """Return the first damage, or "". `only` leaves out the other named tables."""

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from coterie.actors.disk.lmdb_env import LmdbEnvironment, unseal
+from coterie.actors.disk.lmdb_env import LmdbEnvironment
+from coterie.actors.disk.lmdb_format import unseal
 
 if TYPE_CHECKING:
     from lmdb import Cursor

@@ -16,8 +16,9 @@ from typing import TYPE_CHECKING, TypeVar
 
 import lmdb
 
-from coterie.actors.disk.lmdb_env import DATA_FILE, READ_ONLY, Damaged, Layout, missing_bytes, open_engine, unpack_sealed
+from coterie.actors.disk.lmdb_format import DATA_FILE, Damaged, Layout, unpack_sealed
 from coterie.actors.disk.lmdb_meta import Headers
+from coterie.actors.disk.lmdb_opening import READ_ONLY, missing_bytes, open_engine
 from coterie.actors.errors import StorageError
 
 if TYPE_CHECKING:
@@ -81,7 +82,7 @@ class LmdbView:
     def get(self, table: str, key: bytes) -> bytes | None:
         if table not in self._databases:
             return None
-        try:  # `_readable` would take longer than the look-up
+        try:  # The `_readable` context would take longer than the look-up itself.
             return self._transaction.get(key, None, self._databases[table])
         except lmdb.Error as error:
             raise _unreadable(table, error) from error

@@ -26,9 +26,9 @@ from coterie.actors.disk.platform_files import names_in
 from coterie.actors.runtime import presence
 
 ID_FILE: Final = "node-id"
-# Names that a new node may find in its directory.
+# A new node may find these names in its directory.
 HARMLESS: Final = frozenset({"LOCK", ID_FILE, "node.json.tmp", presence.FOLDER, reservation.FILE})
-HOST_PART: Final = 40  # characters of the machine's name in an id
+HOST_PART: Final = 40  # An id contains at most this many characters of the machine's name.
 
 _CHOSEN: Final = re.compile(r"[a-z0-9][a-z0-9-]*-[0-9a-f]{8}\n")
 
@@ -67,22 +67,23 @@ def _stored_id(directory: Path) -> str:
 
 def _choose(directory: Path) -> str:
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    if not directory.is_mount():  # there, the node warns
-        refuse_shared(directory)  # before this user's file can lock the owner out
+    if not directory.is_mount():  # For a shared mount point, the node only warns.
+        refuse_shared(directory)  # The check must come before this user's file can lock the owner out.
     present = names_in(directory)
     if ID_FILE not in present and present - HARMLESS:
-        return _stored_id(directory) or _new_id()  # the node refuses such a directory, and promises that nothing was changed
+        # No file is written, because the node refuses such a directory and promises that nothing was changed.
+        return _stored_id(directory) or _new_id()
     file = os.open(directory / ID_FILE, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
     try:
         fcntl.flock(file, fcntl.LOCK_EX)
         try:
             text = os.pread(file, 256, 0).decode("ascii", "replace")
-            if not _CHOSEN.fullmatch(text):  # the file is new, or a crash has cut it short before any node used the id
+            if not _CHOSEN.fullmatch(text):  # The file is new, or a crash has cut it short before any node used the id.
                 text = f"{_new_id()}\n"
                 os.ftruncate(file, 0)
                 os.pwrite(file, text.encode(), 0)
             return text.strip()
         finally:
-            fcntl.flock(file, fcntl.LOCK_UN)  # a forked child may have a copy of the descriptor
+            fcntl.flock(file, fcntl.LOCK_UN)  # Closing would not unlock the file if a forked child has a copy of the descriptor.
     finally:
         os.close(file)

@@ -35,7 +35,7 @@ def refuse_shared(directory: Path, setting: str = "data_dir", trusted: int = ROO
     if found.st_uid not in (me, ROOT, trusted):
         wrong = f"the directory belongs to {describe_user(found.st_uid)}, but this process runs as {describe_user(me)}"
         remedy = f"run this as {describe_user(found.st_uid)}"
-        if me != ROOT:  # root would take the directory from the service
+        if me != ROOT:  # Root gets no such advice, since it would take the directory from the service.
             remedy += f". Only if no service of that user needs the directory, and you trust its files, run `chown -R {me} {path}`"
     elif found.st_mode & stat.S_IWOTH:
         wrong, remedy = "every user of this machine can write there", f"run `chmod o-w {path}`"
@@ -71,13 +71,14 @@ def give_back(directory: Path) -> None:
     """If running as root, give root's files to the user whose node this is."""
     if os.geteuid() != ROOT:
         return
-    with contextlib.suppress(OSError):  # some volumes have fixed owners
+    with contextlib.suppress(OSError):  # Some volumes have fixed owners.
         owner = (directory / "node.json").lstat()
         if owner.st_uid == ROOT:
             owner = directory.stat()
         if owner.st_uid == ROOT:
             return
-        for _, folders, files, parent in os.fwalk(directory.resolve()):  # by descriptors, because that user can swap in links
+        # The walk uses descriptors, because the node's user can swap in links.
+        for _, folders, files, parent in os.fwalk(directory.resolve()):
             folders[:] = [name for name in folders if not is_of_platform(name)]
             for name in (*folders, *files):
                 with contextlib.suppress(FileNotFoundError):
@@ -98,5 +99,5 @@ def describe_user(uid: int) -> str:
 def _name(uid: int) -> str:
     try:
         return pwd.getpwuid(uid).pw_name
-    except KeyError:  # containers have users without a name
+    except KeyError:  # Containers have users without a name.
         return ""

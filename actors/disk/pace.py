@@ -10,11 +10,11 @@ from collections import deque
 from enum import Enum
 from typing import Final, NamedTuple
 
-FAST_BELOW: Final = 0.05  # seconds of a commit
+FAST_BELOW: Final = 0.05  # A disk is fast if its commits take less than this many seconds.
 SLOW_FROM: Final = 0.2
-WINDOW: Final = 10.0  # seconds. The median of their commits counts
-LEAST_COMMITS: Final = 5  # older ones fill up the window, so that one long commit decides nothing
-SETTLING: Final = 10.0  # seconds for which a disk stays `UNCLEAR`
+WINDOW: Final = 10.0  # The median of the commits in this many recent seconds decides the pace.
+LEAST_COMMITS: Final = 5  # Older commits fill the window up to this number, so that one long commit decides nothing.
+SETTLING: Final = 10.0  # A disk stays `UNCLEAR` for this many seconds.
 
 
 class Pace(Enum):
@@ -63,6 +63,6 @@ class PaceMeter:
             return Pace.UNCLEAR
         if self.seconds < FAST_BELOW:
             return Pace.FAST
-        latest = self._commits[-1]  # on a quiet node, the others may be from a stall long ago
+        latest = self._commits[-1]  # On a quiet node, the other commits may be from a stall long ago.
         is_still_slow = latest.seconds >= SLOW_FROM and latest.ended >= self._changed_at + SETTLING
         return Pace.SLOW if is_still_slow else Pace.UNCLEAR

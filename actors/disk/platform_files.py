@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Final
 
-# Of ext4, Synology and Windows. Most others begin with a dot, such as .snapshot, .zfs, .gitkeep and .DS_Store.
+# ext4, Synology and Windows create these names. Most other such names begin with a dot: .snapshot, .zfs, .gitkeep, .DS_Store.
 _NAMES: Final = frozenset({"lost+found", "@eaDir", "#recycle", "System Volume Information", "$RECYCLE.BIN", "Thumbs.db", "desktop.ini"})
 
 

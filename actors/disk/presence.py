@@ -26,7 +26,7 @@ class OpenFiles:
     """
 
     def __init__(self, paths: Iterable[Path]) -> None:
-        # Absolute, since the application may change its working directory.
+        # The paths are absolute, since the application may change its working directory.
         self._files = [(path.absolute(), path.resolve(), path.stat()) for path in paths]
 
     def loss(self) -> str:
@@ -81,7 +81,7 @@ class RunningFile:
         """Note that the node stops."""
         with contextlib.suppress(OSError):
             if failed:
-                self._path.replace(self._path.with_name(FAILED_FILE))  # needs no free space
+                self._path.replace(self._path.with_name(FAILED_FILE))  # A rename needs no free space.
             else:
                 self._path.unlink()
 
@@ -96,7 +96,7 @@ class RunningFile:
             code = next((code for ended, code in exits if ended == pid), None)
         except OSError:
             return ""
-        except ValueError:  # a power failure or a full disk has cut off the content
+        except ValueError:  # A power failure or a full disk has cut off the content.
             return f"process {unknown}"
         return f"process {pid} {unknown if code is None else describe_exit(code)}"
 

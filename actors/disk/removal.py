@@ -13,7 +13,7 @@ from coterie.actors.errors import DiskFull
 
 T = TypeVar("T")
 
-SHRINK: Final = 16  # each attempt removes this many times fewer items; a failed one costs two commits
+SHRINK: Final = 16  # Each attempt removes this many times fewer items than the last. A failed attempt costs two commits.
 
 
 def remove_what_fits(remove: Callable[[int], T], count: int) -> T:

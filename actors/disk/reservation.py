@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Final
 
 FILE: Final = "reserved"
-RENEW_INTERVAL: Final = 1.0  # seconds
-DURATION: Final = 60.0 + RENEW_INTERVAL  # seconds from the last renewal
+RENEW_INTERVAL: Final = 1.0  # A reservation is renewed at this interval, in seconds.
+DURATION: Final = 60.0 + RENEW_INTERVAL  # A reservation lasts this many seconds from its last renewal.
 
 
 def make(directory: Path) -> None:
@@ -33,6 +33,6 @@ def renew(directory: Path) -> None:
 def holds(directory: Path) -> bool:
     """Return whether only `coterie run` may start a node in the directory."""
     try:
-        return abs(time.time() - (directory / FILE).stat().st_mtime) < DURATION  # the clock may have been set back
+        return abs(time.time() - (directory / FILE).stat().st_mtime) < DURATION  # The difference is negative if the clock was set back.
     except OSError:
         return False

@@ -10,14 +10,14 @@ from typing import Final
 
 from coterie.actors.disk.os_errors import Inaccessible
 
-PREFIX: Final = "rewriting-"  # followed by the name of the copy
+PREFIX: Final = "rewriting-"  # The name of the copy follows this prefix.
 
 
 def unfinished(directory: Path) -> Path | None:
     """Return the file in a store's directory that is being overwritten."""
     try:
         return next(directory.glob(f"{PREFIX}coterie-*.mdb"), None)
-    except OSError:  # opening the store reports it
+    except OSError:  # Opening the store reports the error.
         return None
 
 

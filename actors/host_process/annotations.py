@@ -46,7 +46,7 @@ class Parameterized:
         super().__init_subclass__(**kwargs)
 
     def __class_getitem__(cls, arguments: object) -> object:
-        if inherited := getattr(super(), "__class_getitem__", None):  # the application has added `Generic`
+        if inherited := getattr(super(), "__class_getitem__", None):  # The method exists if the application has added `Generic` as a base.
             return inherited(arguments)
         if cls is Parameterized:
             return GenericAlias(cls, arguments)

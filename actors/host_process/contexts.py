@@ -18,9 +18,10 @@ T = TypeVar("T")
 def restore(token: Token[T], raised: type[BaseException] | None) -> None:
     """Undo a `set` at the end of a block that may await, unless it was dropped."""
     if raised is not GeneratorExit:
-        try:  # noqa: SIM105 - each call of an async actor passes here, and `suppress` is slow
+        # Each call of an async actor passes here, and `suppress` is slow.
+        try:  # noqa: SIM105
             token.var.reset(token)
-        except ValueError:  # another context: the clean-up of a dropped coroutine has raised its own error
+        except ValueError:  # The token belongs to another context, because the clean-up of a dropped coroutine has raised its own error.
             pass
 
 

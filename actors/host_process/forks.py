@@ -15,21 +15,22 @@ from collections.abc import Callable
 from os import getpid
 from typing import Any, Final
 
-from coterie.actors.host_process import green, late_threads, preloading
+from coterie.actors.host_process import green, preloading
 from coterie.transport import logs
 
 LOG: Final = logs.Log("coterie.process")
 
-count = 0  # forks since this module was imported. An actor belongs to the process that had the same count at its start
-pid = getpid()  # differs from `getpid()` in a child, until its resets have run
+# This counts the forks since this module was imported. An actor belongs to the process that had the same count at the actor's start.
+count = 0
+pid = getpid()  # In a child, this value differs from `getpid()` until the child's resets have run.
 
-_real_threads: Final[weakref.WeakSet[threading.Thread]] = weakref.WeakSet()  # our threads from before monkey-patching
+_real_threads: Final[weakref.WeakSet[threading.Thread]] = weakref.WeakSet()  # This set holds our threads from before monkey-patching.
 _resets: Final[list[Callable[[], object]]] = [logs.forget_parent, _real_threads.clear]
 _starts: Final[list[Callable[[], object]]] = []
-_noticing: Final[dict[int, threading.RLock]] = {}  # by process id, because a child may inherit a lock that is held
-_resetting = 0  # the id of the process that has begun its resets
-_greenlets: Final[set[Any]] = set()  # our threads, if they are green
-_inherited: Final[set[Any]] = set()  # those of a parent, until they have ended
+_noticing: Final[dict[int, threading.RLock]] = {}  # Each process id has its own lock, because a child may inherit a lock that is held.
+_resetting = 0  # This is the id of the process that has begun its resets.
+_greenlets: Final[set[Any]] = set()  # This set holds our threads if they are green.
+_inherited: Final[set[Any]] = set()  # This set holds the greenlets of a parent process until they have ended.
 
 
 def reset_after_fork(reset: Callable[[], object]) -> None:
@@ -44,11 +45,12 @@ def start_after_fork(start: Callable[[], object]) -> None:
 
 def notice() -> None:
     """Run the resets if this process is a new child. Other threads wait for them."""
-    global count, pid, _resetting  # noqa: PLW0603 - modules are the fastest to read
+    # Module variables are the fastest to read.
+    global count, pid, _resetting  # noqa: PLW0603
     if pid == (now := getpid()):
         return
     with _noticing.setdefault(now, threading.RLock()):
-        if _resetting == now:  # another thread was first, or a reset has called this function
+        if _resetting == now:  # Another thread was first, or a reset has called this function.
             return
         _resetting, count = now, count + 1
         try:
@@ -59,7 +61,7 @@ def notice() -> None:
     _noticing.clear()
     if green.patcher():
         _end_greenlets()
-        green.soon(_start)  # not now, because `subprocess` forks too, and its child must not switch to other greenlets
+        green.soon(_start)  # The start is deferred, because `subprocess` forks too, and its child must not switch to other greenlets.
     elif green.expected():
         green.after_patching(lambda: green.soon(_start))
     else:
@@ -92,7 +94,6 @@ def own_thread(name: str, work: Callable[[], object], daemon: bool = True) -> th
     Green threads survive a fork, so a child would repeat its parent's work. There, `work` gets a GreenletExit.
     """
     end_if_inherited()
-    late_threads.allow_if_ended()
     forks = count
 
     def run() -> None:
@@ -114,7 +115,7 @@ def own_thread(name: str, work: Callable[[], object], daemon: bool = True) -> th
         preloading.note_thread(real)
         return real
     if any(real.is_alive() for real in tuple(_real_threads)):
-        logging.getLogger("coterie.process").error(  # not `LOG`, whose thread may never run
+        logging.getLogger("coterie.process").error(  # This message bypasses `LOG`, whose thread may never run.
             "%s has patched this process after the cluster started, so maps, locks and jobs may hang; "
             "start the cluster after patching, and under gunicorn in post_worker_init instead of post_fork",
             library,
@@ -155,7 +156,7 @@ def prepare_uwsgi() -> None:
     if uwsgi.worker_id() != 0:
         return
     _hook_uwsgi()
-    preloading.pause_before_fork(_hook_uwsgi)  # again, because the application may replace the hook
+    preloading.pause_before_fork(_hook_uwsgi)  # The hook is set again before the fork, because the application may replace it.
 
 
 def _hook_uwsgi() -> None:
@@ -166,11 +167,11 @@ def _hook_uwsgi() -> None:
     def after_fork() -> None:
         notice()
         preloading.check_in_worker()
-        if paused == getpid():  # without a master, this process has become the first worker
+        if paused == getpid():  # Without a master, this process has become the first worker.
             _start()
         earlier()
 
-    uwsgi.post_fork_hook = after_fork  # if the application replaces it, the first use of the cluster notices the fork
+    uwsgi.post_fork_hook = after_fork  # If the application replaces the hook, the first use of the cluster notices the fork.
 
 
 os.register_at_fork(after_in_child=notice)

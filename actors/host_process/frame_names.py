@@ -15,7 +15,7 @@ import sys
 from types import CodeType
 from typing import Final
 
-LOG: Final = logging.getLogger("coterie.process")  # not a `Log`, whose thread can't start during a fork or an exit
+LOG: Final = logging.getLogger("coterie.process")  # This logger is not a `Log`, whose thread can't start during a fork or an exit.
 
 
 @functools.cache
@@ -47,7 +47,7 @@ def _code_of(module: str, function: str) -> CodeType | None:
     outer, _, inner = function.partition(".<locals>.")
     found = inspect.unwrap(operator.attrgetter(outer)(importlib.import_module(module)))
     home = str(getattr(found, "__globals__", {}).get("__name__"))
-    if home.partition(".")[0] != module.partition(".")[0]:  # monitoring agents wrap these functions, and still call them
+    if home.partition(".")[0] != module.partition(".")[0]:  # Monitoring agents wrap these functions, and still call them.
         return None
     if home != module:
         raise LookupError(f"it is in {home}")

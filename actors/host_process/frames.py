@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from coterie.actors.host_process import forks, frame_names
 
-_pausing: Final = forks.ProcessLock()  # of the garbage collector
+_pausing: Final = forks.ProcessLock()  # This lock is held while the garbage collector is paused.
 _TEST_RUNNERS: Final = ("_pytest", "django.test.runner", "unittest.main", "unittest.suite", "unittest.loader")
 
 
@@ -53,7 +53,8 @@ def _frames() -> Iterator[FrameType]:
     if (main := threading.main_thread().ident) != threading.get_ident():
         stack: list[FrameType | None] = []
         innermost = map(operator.methodcaller("get", main), map(operator.call, [sys._current_frames]))
-        callers = map(operator.attrgetter("f_back"), takewhile(bool, stack))  # it reads the list that it extends, up to None
+        # This iterator reads the list that it extends, until it reaches None.
+        callers = map(operator.attrgetter("f_back"), takewhile(bool, stack))
         _atomically(partial(stack.extend, innermost), partial(stack.extend, callers))
         yield from filter(None, stack)
 

@@ -21,7 +21,7 @@ from coterie.actors.host_process import frames
 from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.host_process.patches import patching
 
-# These keep deadlines for us. gRPC compares its own with the clock of its C library.
+# These packages keep deadlines for us. gRPC compares its own deadlines with the clock of its C library.
 _HELPERS: Final = ("asyncio.", "concurrent.futures.", "grpc.", "pykka.", "uvicorn.")
 
 _adapted: Final[set[str]] = set()
@@ -42,24 +42,24 @@ def shift() -> float:
     """Return the seconds by which the application's clock is ahead of the real one."""
     if "freezegun" not in sys.modules and "time_machine" not in sys.modules:
         return 0.0
-    keep_real_clocks()  # the node may not have started yet
+    keep_real_clocks()  # The node may not have started yet, so the clocks may be unprotected.
     for _ in range(5):
         before = _real_time()
         seconds = now() - before
-        if _real_time() - before < 0.005:  # a pause of this thread would look like a shift
+        if _real_time() - before < 0.005:  # A pause of this thread would look like a shift.
             break
     return seconds if abs(seconds) > 0.01 else 0.0
 
 
 def now() -> float:
     """Return the application's time, in Unix seconds."""
-    return time.time()  # this module counts as the application
+    return time.time()  # This module sees the same clock as the application.
 
 
 def _real_time() -> float:
     escape_hatch: Any = getattr(sys.modules.get("time_machine"), "escape_hatch", None)
     clocks = escape_hatch.time if escape_hatch is not None and escape_hatch.is_travelling() else time
-    return float(clocks.clock_gettime(time.CLOCK_REALTIME))  # freezegun leaves this one alone
+    return float(clocks.clock_gettime(time.CLOCK_REALTIME))  # freezegun does not patch `clock_gettime`.
 
 
 def _is_ours(library: str) -> bool:
@@ -87,7 +87,8 @@ def _adapt_freezegun(freezegun: Any) -> None:
 
 @patching("time_machine", "it also changes coterie's clocks, and tests may hang")
 def _adapt_time_machine(time_machine: Any) -> None:
-    traveller = getattr(time_machine, "Traveller", None) or time_machine.Coordinates  # the name before version 3
+    # Before its version 3, time_machine calls this class `Coordinates`.
+    traveller = getattr(time_machine, "Traveller", None) or time_machine.Coordinates
     own_time_ns: Callable[[Any], int] = traveller.time_ns
     real_time_ns = time_machine.escape_hatch.time.time_ns
 

@@ -29,7 +29,7 @@ def patcher() -> str:
 
 
 def _asks(module: str, function: str, argument: str) -> bool:
-    ask = getattr(sys.modules.get(module), function, None)  # another thread may be importing the module
+    ask = getattr(sys.modules.get(module), function, None)  # The function may be missing while another thread imports the module.
     return ask is not None and bool(ask(argument))
 
 
@@ -94,7 +94,7 @@ def may_end(thread: threading.Thread) -> None:
 
 def new_queue() -> queue.SimpleQueue[Any]:
     """Return a queue for this process's threads, whether they are real or green."""
-    if patcher() == "eventlet":  # it leaves the queue of C alone, but patches the locks of the one in Python
+    if patcher() == "eventlet":  # eventlet leaves the C queue alone, but patches the locks of the Python queue.
         return queue._PySimpleQueue()  # type: ignore[attr-defined, no-any-return]
     return queue.SimpleQueue() if patcher() else _queue.SimpleQueue()
 
@@ -117,11 +117,11 @@ class Bell:
     """Wakes one waiting thread. Any thread or signal handler may ring it."""
 
     def __init__(self) -> None:
-        self._lock = _thread.allocate_lock()  # free while a ring is unheard
+        self._lock = _thread.allocate_lock()  # The lock is free from a `ring` until the waiter notices it.
         self._lock.acquire()
 
     def ring(self) -> None:
-        with contextlib.suppress(RuntimeError):  # it has rung already
+        with contextlib.suppress(RuntimeError):  # The lock is already free if an earlier `ring` is still pending.
             self._lock.release()
 
     def wait(self, timeout: float) -> None:
@@ -138,7 +138,7 @@ def unix_socket() -> socket.socket:
     """Return a socket for this process's threads, whether they are real or green."""
     create = sys.modules["gevent.monkey"].get_original("socket", "socket") if only_in_main_thread("socket") else socket.socket
     sock: socket.socket = create(socket.AF_UNIX, socket.SOCK_STREAM)
-    sock.settimeout(None)  # the application may have called `socket.setdefaulttimeout`
+    sock.settimeout(None)  # The application may have called `socket.setdefaulttimeout`.
     return sock
 
 

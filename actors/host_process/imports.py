@@ -6,7 +6,8 @@ Otherwise the child would inherit the locks of half-imported modules, and would 
 
 from __future__ import annotations
 
-import logging  # noqa: F401 - its hook must run after ours, because it takes a lock that imports need
+# The fork hook of `logging` must run after ours, because it takes a lock that imports need.
+import logging  # noqa: F401
 import os
 import threading
 from typing import Final
@@ -19,10 +20,10 @@ IMPORTING: Final = threading.RLock()
 def _unlock_in_child() -> None:
     try:
         IMPORTING.release()
-    except RuntimeError:  # a fork from C has not waited for the lock, so another thread of the parent may have held it
+    except RuntimeError:  # A fork from C has not waited for the lock, so another thread of the parent may have held it.
         IMPORTING._at_fork_reinit()  # type: ignore[attr-defined]
 
 
-# Not bound methods, because eventlet replaces the lock when it patches.
+# The hooks are not bound methods, because eventlet replaces the lock when it patches.
 os.register_at_fork(before=lambda: IMPORTING.acquire(), after_in_parent=lambda: IMPORTING.release())  # noqa: PLW0108
 reset_after_fork(_unlock_in_child)

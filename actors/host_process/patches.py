@@ -10,7 +10,7 @@ import logging
 from collections.abc import Iterator
 from typing import Final
 
-LOG: Final = logging.getLogger("coterie.process")  # not a `Log`, whose thread can't start during a fork or an exit
+LOG: Final = logging.getLogger("coterie.process")  # This logger is not a `Log`, whose thread can't start during a fork or an exit.
 
 _warned: Final[set[str]] = set()
 

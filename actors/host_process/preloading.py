@@ -19,13 +19,13 @@ from typing import Any, Final
 
 from coterie.transport import background
 
-LOG: Final = logging.getLogger("coterie.process")  # not a `Log`, which would start a thread
-PATIENCE: Final = 3.0  # seconds for the threads to end
+LOG: Final = logging.getLogger("coterie.process")  # This logger is not a `Log`, which would start a thread.
+PATIENCE: Final = 3.0  # The threads have this many seconds to end.
 
 _pid: Final = os.getpid()
 _pauses: Final[list[Callable[[], object]]] = []
 _threads: Final[weakref.WeakSet[threading.Thread]] = weakref.WeakSet()
-_loading = False  # whether the pauses will run before the next fork
+_loading = False  # This is true if the pauses will run before the next fork.
 
 
 def in_master() -> bool:
@@ -35,7 +35,8 @@ def in_master() -> bool:
         return False
     if uwsgi.opt.get("py-call-uwsgi-fork-hooks", b"0") not in (b"0", b"false", b"no", b"off"):
         return False
-    master = uwsgi.masterpid()  # mules have no worker id either. Without a master, the first worker forks the others
+    # The worker id can't identify the master, since mules have none either. Without a master, the first worker forks the others.
+    master = uwsgi.masterpid()
     return bool(master == _pid if master else uwsgi.numproc > 1)
 
 
@@ -52,7 +53,8 @@ def pause_before_fork(pause: Callable[[], object]) -> None:
 
 def note_thread(thread: threading.Thread) -> None:
     """Make sure that a new thread ends before the master forks, or warn."""
-    global _loading  # noqa: PLW0603 - a fact about the process
+    # The flag is global, because it describes the whole process.
+    global _loading  # noqa: PLW0603
     if not in_master():
         return
     _threads.add(thread)
@@ -68,7 +70,7 @@ def note_thread(thread: threading.Thread) -> None:
             frame = frame.f_back
         _loading = True
         frame.f_trace = _trace_outermost
-        sys.settrace(_trace_nothing)  # Python calls `f_trace` only while the thread has a trace function
+        sys.settrace(_trace_nothing)  # Python calls `f_trace` only while the thread has a trace function.
 
 
 def check_in_worker() -> None:
@@ -82,14 +84,15 @@ def _trace_nothing(frame: FrameType, event: str, argument: object) -> None:
 
 
 def _trace_outermost(frame: FrameType, event: str, argument: object) -> None:
-    global _loading  # noqa: PLW0603 - a fact about the process
+    # The flag is global, because it describes the whole process.
+    global _loading  # noqa: PLW0603
     if event != "return":
         return
     if sys.gettrace() is _trace_nothing:
         sys.settrace(None)
     try:
         _end_threads()
-    except Exception:  # it would fail the import of the application
+    except Exception:  # An exception here would fail the import of the application.
         LOG.exception("the cluster has not paused")
         _warn("the cluster still runs")
     finally:
@@ -102,7 +105,7 @@ def _end_threads() -> None:
     until = time.monotonic() + PATIENCE
     for thread in filter(threading.Thread.is_alive, tuple(_threads)):
         thread.join(max(0.0, until - time.monotonic()))
-    writers = background.pause_all(PATIENCE)  # last, because the other threads log
+    writers = background.pause_all(PATIENCE)  # The background writers pause last, because the other threads log.
     if names := sorted({thread.name for thread in (*_threads, *writers) if thread.is_alive()}):
         _warn(f"threads of the cluster still run ({', '.join(map(repr, names[:5]))})")
 

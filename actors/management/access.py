@@ -27,8 +27,8 @@ from coterie.transport.tokens import Role, TokenFile, bearer
 if TYPE_CHECKING:
     from starlette.requests import Request
 
-ON_BEHALF_OF: Final = "coterie-asked-by-bin"  # metadata key: the original caller of a request that a node has forwarded
-MAX_ON_BEHALF_OF: Final = 200  # bytes
+ON_BEHALF_OF: Final = "coterie-asked-by-bin"  # This metadata key names the original caller of a request that a node has forwarded.
+MAX_ON_BEHALF_OF: Final = 200  # The value under that key has at most this many bytes.
 
 
 class NoToken(AccessDenied):

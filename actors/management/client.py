@@ -18,7 +18,7 @@ from opentelemetry.trace import SpanContext
 
 from coterie.actors.buffer.contract import StoredBatch
 from coterie.actors.buffer.reader import Shortfall
-from coterie.actors.errors import CoterieError, Indeterminate, NotLeader, Unreachable, VersionMismatch
+from coterie.actors.errors import CoterieError, Indeterminate, NotLeader, Unreachable
 from coterie.actors.management.access import ON_BEHALF_OF
 from coterie.actors.management.failures import from_answer, from_failure
 from coterie.actors.management.grpc_api import FORWARDED
@@ -27,11 +27,9 @@ from coterie.actors.management.node_api import StoredPosition, decode_cursors, e
 from coterie.actors.management.requests import parse_status
 from coterie.actors.messages import Applied, Joined, Left, Published, Retention
 from coterie.actors.replication.messages import HandlerTrouble, ReadFrom
-from coterie.actors.runtime import LightFuture, gather
-from coterie.actors.runtime.futures import then
+from coterie.actors.runtime import LightFuture
 from coterie.actors.tracing import headers_of
 from coterie.proto import cluster_json
-from coterie.proto.client_names import client_node, is_client
 from coterie.proto.command import COMMANDS_TOPIC, STATE_TOPIC
 from coterie.proto.errors import WireError
 from coterie.proto.formats import NEWEST_FORMAT
@@ -46,7 +44,8 @@ _MANAGEMENT: Final = "/cluster.v1.Management/"
 _REPLICATION: Final = "/cluster.v1.Replication/"
 _CLIENT: Final = "/coterie.v1.Client/"
 _NODE: Final = "/coterie.v1.Node/"
-MAX_REFUSED: Final = 1024  # batches of a session that never reached the leader; for earlier ones, the outcome counts as unknown
+# A session remembers this many batches that never reached the leader. The outcome of earlier ones counts as unknown.
+MAX_REFUSED: Final = 1024
 
 M = TypeVar("M", bound=Message)
 OnReply = Callable[[int, bytes | None, Exception | None], None]
@@ -139,7 +138,7 @@ class NodeClient:
         topic = "" if channel == COMMANDS_TOPIC else channel
 
         def result(reply: node.ReadIndexReply) -> ReadFrom:
-            return ReadFrom(reply.commands if reply.topic == topic else 0, reply.by_lease)  # an earlier version has no other channel
+            return ReadFrom(reply.commands, reply.by_lease)
 
         request = node.ReadIndexRequest(lease=lease, topic=topic)
         return self._call(address, _NODE + "ReadIndex", request, timeout, node.ReadIndexReply, result, repeatable=True)
@@ -149,31 +148,8 @@ class NodeClient:
 
         Returns the number of shared-state commands that this node must have applied before the renewal counts.
         """
-        renewed, answer = self._renew(address, self._node_id, processes, timeout), LightFuture()
-
-        def answered() -> None:
-            if not isinstance(renewed.error, VersionMismatch):
-                renewed.pass_to(answer)
-                return
-            # A leader of version 0.1.0 takes each client for a node.
-            calls = [self._renew(address, client_node(process), (), timeout) for process in processes]
-            then(gather(calls), lambda _: max(call.get() for call in calls)).pass_to(answer)
-
-        if not any(map(is_client, processes)):
-            return renewed
-        renewed.on_done(answered)
-        return answer
-
-    def _renew(self, address: str, owner: str, processes: Sequence[str], timeout: float) -> LightFuture:
-        def result(reply: node.ReadIndexReply) -> int:
-            if reply.topic != STATE_TOPIC:
-                raise NotLeader  # an earlier version
-            if not reply.renews_clients and any(map(is_client, processes)):
-                raise VersionMismatch("the leader has not renewed the leases of the clients")
-            return reply.commands
-
-        request = node.ReadIndexRequest(topic=STATE_TOPIC, renews=owner, processes=processes)
-        return self._call(address, _NODE + "ReadIndex", request, timeout, node.ReadIndexReply, result, repeatable=True)
+        request = node.ReadIndexRequest(topic=STATE_TOPIC, renews=self._node_id, processes=processes)
+        return self._call(address, _NODE + "ReadIndex", request, timeout, node.ReadIndexReply, lambda r: r.commands, repeatable=True)
 
     def join(self, address: str, member_id: str, raft_addr: str, timeout: float) -> LightFuture:
         """Ask the leader to add a member. Returns Joined."""
@@ -380,8 +356,7 @@ class NodeClient:
 
         def on_message(body: bytes) -> None:
             part = node.HandlerStatePart.FromString(body)
-            if part.topic == topic:  # an earlier version sends the state of the application's handler
-                on_part((part.index, part.log_index, part.blocks, part.size), part.block)
+            on_part((part.index, part.log_index, part.blocks, part.size), part.block)
 
         topic = "" if channel == COMMANDS_TOPIC else channel
         return self._open(address, "HandlerState", on_message, on_closed, node.HandlerStateRequest(at_least=at_least, topic=topic))

@@ -88,7 +88,7 @@ class DirectClient:
             stream.join(JOIN_TIMEOUT)
 
     def open_link(self, address: str, leader_id: str, on_reply: OnReply, on_closed: OnClosed, method: str = FORWARD) -> ForwardLink:
-        def refuse(body: bytes) -> None:  # the batch is certainly not in the log, so it may be sent again
+        def refuse(body: bytes) -> None:  # A refused batch is certainly not in the log, so it may be sent again.
             on_reply(node.ForwardRequest.FromString(body).id, None, NotLeader())
 
         return ForwardLink(self._open(address, method, leader_id, partial(take_reply, on_reply), on_closed, refuse))

@@ -26,10 +26,10 @@ from coterie.proto.generated.node_pb2 import Failure
 from coterie.transport.grpc_client import CallResult
 
 TRAILER: Final = "coterie-failure-bin"
-KIND: Final = "coterie-kind"  # the name of the error's class, for clients that don't read protobuf
-TOO_MANY_CALLS: Final = "Concurrent RPC limit exceeded!"  # grpcio's server refuses a call with this text, before the method runs
+KIND: Final = "coterie-kind"  # This metadata key holds the name of the error's class, for clients that don't read protobuf.
+TOO_MANY_CALLS: Final = "Concurrent RPC limit exceeded!"  # grpcio's server refuses a call with this text, before the method runs.
 
-# {kind of error: (HTTP status, gRPC status)}. All other kinds have 500 and INTERNAL.
+# This maps a kind of error to its (HTTP status, gRPC status). All other kinds have 500 and INTERNAL.
 _STATUS: Final = {
     "InvalidRequest": (400, "INVALID_ARGUMENT"),
     "AlreadyMember": (400, "ALREADY_EXISTS"),
@@ -67,7 +67,7 @@ def to_coterie_error(error: BaseException) -> CoterieError:
     """
     if isinstance(error, CoterieError):
         return error
-    if isinstance(error, pykka.ActorDeadError):  # the actor stopped before it read the message, so nothing was done
+    if isinstance(error, pykka.ActorDeadError):  # The actor stopped before it read the message, so nothing was done.
         return Unreachable(f"this node is stopping or has stopped: {error}")
     if isinstance(error, pykka.Timeout):
         return DeadlineExceeded(f"no answer in time: {error}; the request may still take effect")
@@ -76,7 +76,7 @@ def to_coterie_error(error: BaseException) -> CoterieError:
 
 def kind_of(error: CoterieError) -> str:
     """Return the name of the error's class, or of its nearest public base class."""
-    if isinstance(error, errors.NoQuorumOrOverloaded):  # a reply has one kind, and clients of all versions retry this one
+    if isinstance(error, errors.NoQuorumOrOverloaded):  # A reply has only one kind, and all clients retry after NoQuorum.
         return "NoQuorum"
     return next(kind.__name__ for kind in type(error).__mro__ if kind.__module__ == errors.__name__)
 

@@ -16,10 +16,10 @@ from coterie.proto.untrusted import shown
 
 T = TypeVar("T")
 
-MAX_NAME: Final = 40  # characters; a longer name resembles no field
-MAX_COMPARED: Final = 64  # unknown names of a request that are compared with the fields, which takes time
+MAX_NAME: Final = 40  # A name with more than this many characters resembles no field.
+MAX_COMPARED: Final = 64  # Only this many unknown names of a request are compared with the fields, since that takes time.
 
-# Names that other systems have for our fields.
+# Other systems use these names for our fields.
 _SYNONYMS: Final = {
     **dict.fromkeys(("payload", "body", "message", "text", "value"), "data"),
     **dict.fromkeys(("ex", "expire", "expires", "expiry", "expiresin"), "ttl"),

@@ -30,9 +30,9 @@ from coterie.proto.untrusted import parse_protobuf
 from coterie.transport.grpc_server import MAX_MESSAGE, Call, CallRefused, Kind, Method
 from coterie.transport.tokens import Role
 
-MAX_TEXT: Final = 1000  # bytes of an error's text in the metadata. Percent-encoding can make the text three times as long.
-MAX_NAMES: Final = 16  # members listed in the metadata of a NotDelivered error
-FORWARDED: Final = ("coterie-forwarded", "1")  # marks a request that another node has forwarded
+MAX_TEXT: Final = 1000  # An error's text in the metadata has at most this many bytes. Percent-encoding can make it three times as long.
+MAX_NAMES: Final = 16  # The metadata of a NotDelivered error lists at most this many members.
+FORWARDED: Final = ("coterie-forwarded", "1")  # This metadata marks a request that another node has forwarded.
 MANAGEMENT: Final = "cluster.v1.Management"
 CLIENT: Final = "coterie.v1.Client"
 

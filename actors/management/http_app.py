@@ -52,8 +52,8 @@ from coterie.transport.tokens import Role
 
 METRICS_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 READY_TIMEOUT: Final = 2.0
-MAX_TIMEOUT: Final = 600.0  # seconds that a client may let its request occupy the node
-HEADROOM: Final = 64 << 10  # bytes that a request may have in addition to its payload
+MAX_TIMEOUT: Final = 600.0  # A client's request may occupy the node for at most this many seconds.
+HEADROOM: Final = 64 << 10  # A request may have this many bytes in addition to its payload.
 
 
 class HttpPath(NamedTuple):
@@ -131,7 +131,8 @@ def _guarded(access: Access, role: Role, endpoint: Endpoint) -> Endpoint:
             response = json_response(refusal_document(error), 401)
             response.headers["www-authenticate"] = "Bearer"
             return response
-        except Exception as error:  # noqa: BLE001 - sent to the caller
+        except Exception as error:  # noqa: BLE001
+            # Every error is sent to the caller.
             ours = shown_error(to_coterie_error(error), role_of(request))
             return json_response(refusal_document(ours), http_status(ours))
 
@@ -174,7 +175,8 @@ class Endpoints:
         try:
             status = await result_of(self.service.request(Status(local=True)), READY_TIMEOUT)
             reason = "" if status.leader_id else NO_LEADER
-        except Exception as error:  # noqa: BLE001 - after any error, the node is not ready
+        except Exception as error:  # noqa: BLE001
+            # After any error, the node is not ready.
             reason = str(to_coterie_error(error))
         ok = f"ok, but {condition.reason}" if condition.reason else "ok"
         return PlainTextResponse(reason or ok, status_code=503 if reason else 200)
@@ -191,7 +193,7 @@ class Endpoints:
         return json_response(raft_document(await self.service.answer(GetRaftReport())))
 
     async def backup(self, request: Request) -> Response:
-        if request.method == "HEAD":  # the caller gets no content, so it must not count as a backup
+        if request.method == "HEAD":  # The caller gets no content, so the request must not count as a backup.
             return StreamingResponse(iter(()), media_type="application/octet-stream")
         return await self._backups.answer(TakeBackup(allow_stale=parse_allow_stale(request.query_params)))
 
@@ -228,8 +230,10 @@ class Endpoints:
                 return json_response(operation.refuse(InvalidRequest(str(error))), 408, close=True)
             except BodiesFull as error:
                 return json_response(operation.refuse(Overloaded(f"{error}; publish slower")), 429, close=True)
-            except Exception as error:  # noqa: BLE001 - sent to the caller
-                audit(name, message, _caller(request), {"error": str(error)})  # it may have taken effect
+            except Exception as error:  # noqa: BLE001
+                # Every error is sent to the caller.
+                # A failed request is audited too, since it may have taken effect.
+                audit(name, message, _caller(request), {"error": str(error)})
                 return _refusal(operation, error, role_of(request))
             audit(name, message, _caller(request), answer)
             return json_response(answer)

@@ -26,11 +26,11 @@ from coterie.proto.untrusted import dump_json, encode_base64
 from coterie.transport.tokens import Role
 
 MAX_LISTENERS: Final = 64
-CAPACITY: Final = 256  # events that may wait for one listener
+CAPACITY: Final = 256  # This many events may wait for one listener.
 HEARTBEAT: Final = 10.0
-TAIL_HEARTBEAT: Final = 1.0  # at each heartbeat, `coterie subscribe` checks whether its output is still open
+TAIL_HEARTBEAT: Final = 1.0  # At each heartbeat, `coterie subscribe` checks whether its output is still open. The unit is seconds.
 
-Lines = Callable[[Any], Awaitable[list[bytes]]]  # converts an event
+Lines = Callable[[Any], Awaitable[list[bytes]]]  # This function converts an event to the lines of the response.
 
 
 class _Stream(StreamingResponse):
@@ -44,7 +44,7 @@ class _Stream(StreamingResponse):
         self._on_end = on_end
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
-        if scope["method"] == "HEAD":  # the answer has no content, and must end
+        if scope["method"] == "HEAD":  # The answer to HEAD has no content, and must end.
             self.body_iterator = iterate_in_threadpool(())
         try:
             await super().__call__(scope, receive, send)
@@ -200,7 +200,7 @@ class RecordFeed:
         yield self._heartbeat_line()
         while not tail.closed:
             changed.clear()
-            while records := await asyncio.to_thread(tail.take):  # in a thread, because it reads from the disk
+            while records := await asyncio.to_thread(tail.take):  # `take` runs in a thread, because it reads from the disk.
                 yield b"".join(_line(_record_document(record)) for record in records)
             try:
                 async with asyncio.timeout(TAIL_HEARTBEAT):
@@ -264,5 +264,5 @@ class Backups:
 
     def _end(self, complete: bool, stale: bool = False) -> None:
         self._running = False
-        if not (complete and stale):  # that is no failure, but it must not silence the alert about old backups
+        if not (complete and stale):  # A complete but stale backup is no failure, but it must not silence the alert about old backups.
             self._service.on_backup(complete)

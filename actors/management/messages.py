@@ -32,7 +32,8 @@ class StateEnd(NamedTuple):
     Contains its last log entry (index, term), the Raft configuration at that entry, and the state's size in bytes.
     """
 
-    index: int  # type: ignore[assignment]  # this field hides tuple.index(), which nobody calls here
+    # This field hides `tuple.index()`, which no caller needs.
+    index: int  # type: ignore[assignment]
     term: int
     configuration_index: int
     configuration: bytes
@@ -52,7 +53,7 @@ class WholeState:
     configuration: bytes
 
 
-PATIENCE = 600.0  # seconds for taking a snapshot
+PATIENCE = 600.0  # Taking a snapshot may last this many seconds.
 
 
 @attrs.define(frozen=True)

@@ -25,7 +25,6 @@ from coterie.actors.replication.messages import MOST_TROUBLES, HandlerTrouble
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.futures import refused
 from coterie.proto.command import COMMANDS_TOPIC
-from coterie.proto.earlier_warnings import received
 from coterie.proto.generated import node_pb2 as node
 from coterie.proto.record_batch import is_name
 from coterie.proto.status_warnings import Facts, StatusWarning
@@ -33,18 +32,19 @@ from coterie.transport.grpc_server import Call, CallRefused, Method
 from coterie.transport.quota import Quota
 from coterie.transport.tokens import Role
 
-READ_PATIENCE: Final = 10.0  # seconds to wait if the caller has set no deadline
-STATE_PATIENCE: Final = 600.0  # seconds to wait for a snapshot of the whole state
-PIECE: Final = 256 << 10  # bytes of a snapshot in one message
-MAX_UNSENT: Final = 1 << 16  # replies of a Forward stream that its peer has not read
+READ_PATIENCE: Final = 10.0  # A read waits this many seconds if the caller has set no deadline.
+STATE_PATIENCE: Final = 600.0  # The node waits this many seconds for a snapshot of the whole state.
+PIECE: Final = 256 << 10  # One message carries this many bytes of a snapshot.
+MAX_UNSENT: Final = 1 << 16  # A Forward stream may have this many replies that its peer has not read.
 MAX_UNSENT_BYTES: Final = 64 << 20
-PAUSE: Final = 1.0  # seconds between checks that the peer of an idle stream is still connected
+PAUSE: Final = 1.0  # The node checks at this interval, in seconds, that the peer of an idle stream is still connected.
 
 M = TypeVar("M", bound=Message)
-Refusal = Callable[[bytes, str | None], str]  # the type of `Tls.refusal`
+Refusal = Callable[[bytes, str | None], str]  # This is the type of `Tls.refusal`.
 Reply = Callable[[int, bytes | None, Exception | None], None]
-State = tuple[tuple[int, int, int, int], Iterator[bytes]]  # (command index, Raft index, number of blocks, bytes), blocks
-Batch = tuple[str, int, int, int, bytes]  # (topic, first seq, count, Raft index, data)
+# A state is a head (command index, Raft index, number of blocks, bytes) and the blocks.
+State = tuple[tuple[int, int, int, int], Iterator[bytes]]
+Batch = tuple[str, int, int, int, bytes]  # A batch is (topic, first seq, count, Raft index, data).
 
 
 class StoredPosition(NamedTuple):
@@ -70,7 +70,7 @@ def decode_cursors(cursors: Iterable[node.TopicCursor]) -> dict[str, int]:
 class FollowSource(Protocol):
     """Provides the batches for one follower."""
 
-    horizon: int  # `take` has returned all batches up to this Raft index
+    horizon: int  # `take` has returned all batches up to this Raft index.
 
     def take(self, timeout: float) -> Sequence[Batch] | None:
         """Return the next batches, in order.
@@ -199,7 +199,8 @@ def node_service(service: ClusterService, ports: NodePorts, refusal: Refusal | N
     api = _Node(service, ports, refusal)
     methods = {
         "Read": Method("work", _unary(node.ReadRequest, node.ReadReply, api.read), role=Role.NODE),
-        # Not "work": without renewals in time, all locks of the node would be lost while many clients wait for a slow handler.
+        # This method does not use the "work" pool. While many clients wait there for a slow handler, the node would miss its renewals and
+        # lose all its locks.
         "ReadIndex": Method("control", _unary(node.ReadIndexRequest, node.ReadIndexReply, api.read_index), role=Role.NODE),
         "Outcomes": Method("work", _unary(node.ReadRequest, node.ReadReply, api.outcomes), role=Role.NODE),
         "Compare": Method("control", _unary(node.ReadRequest, node.ReadReply, api.compare), role=Role.NODE),
@@ -229,7 +230,8 @@ def _unary(request: type[M], reply: Callable[..., Message], work: Callable[[M, C
     def serve(body: bytes, call: Call) -> bytes:
         try:
             return sendable(work(decode(request, body), call).SerializeToString())
-        except Exception as error:  # noqa: BLE001 - sent to the caller
+        except Exception as error:  # noqa: BLE001
+            # Every error is sent to the caller.
             return reply(failure=to_failure(error)).SerializeToString()
 
     return serve
@@ -323,7 +325,7 @@ class _Node:
             request = decode(node.WarningReport, body)
             self._check_caller(call, request.node_id)
             facts = [Facts(*(getattr(record, name) for name in Facts._fields)) for record in request.records]
-            self._ports.warnings(check_id(request.node_id), received(request.warnings, facts), request.failed)
+            self._ports.warnings(check_id(request.node_id), list(map(StatusWarning, request.warnings, facts)), request.failed)
         return node.WarningsTaken().SerializeToString()
 
     def forward(self, requests: Iterator[bytes], call: Call) -> Iterator[bytes]:
@@ -339,7 +341,7 @@ class _Node:
             for body in requests:
                 request = decode(node.ForwardRequest, body)
                 self._ports.forwarded(session, request.id, request.batch, session.reply, request.trace)
-        except CoterieError as error:  # without this request, the later requests would be out of order, so end the session
+        except CoterieError as error:  # Without this request, the later requests would be out of order, so the session ends.
             session.reply(0, None, error)
         finally:
             session.end()

@@ -23,7 +23,7 @@ from coterie.transport.addresses import parse_address
 from coterie.transport.errors import BindError
 from coterie.transport.http_server import HttpServer
 
-REUSE: Final = 0.2  # seconds for which an answer serves further callers, so that a flood does not reach the supervisor
+REUSE: Final = 0.2  # An answer serves further callers for this many seconds, so that a flood does not reach the supervisor.
 
 
 class _Probe:
@@ -48,7 +48,7 @@ def serve_probes(service: ClusterService, bind: str, node: str) -> HttpServer:
     app = Starlette(
         routes=[Route("/livez", _Probe(endpoints.alive, "live").answer), Route("/readyz", _Probe(endpoints.ready, "ready").answer)]
     )
-    if not (address := parse_address(bind)).host:  # a kubelet calls the pod's address, which may be of either family
-        with contextlib.suppress(BindError, OSError):  # the kernel has no IPv6
+    if not (address := parse_address(bind)).host:  # A kubelet calls the pod's address, which may be IPv4 or IPv6.
+        with contextlib.suppress(BindError, OSError):  # The kernel may lack IPv6.
             return HttpServer(f"[::]:{address.port}", app, f"{node}/probes", "probe_addr")
     return HttpServer(bind, app, f"{node}/probes", "probe_addr")

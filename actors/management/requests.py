@@ -126,7 +126,7 @@ def to_message(request: Message) -> Any:
                 message_id=request.message_id or None,
                 headers=dict(request.headers) or None,
             )
-        case client.ApplyRequest():  # the node checks session and number
+        case client.ApplyRequest():  # The node checks the session and the number.
             number = request.number if request.HasField("number") else None
             return Apply(check_op(request.op), request.data, request.session or None, number)
         case client.ClientReadRequest():
@@ -245,7 +245,7 @@ def _integer(document: Document, field: str) -> int:
 def refusal_document(error: BaseException) -> Document:
     ours = to_coterie_error(error)
     document: Document = {"error": str(ours), "kind": kind_of(ours)}
-    if isinstance(ours, NotDelivered):  # the record was published, so return its position
+    if isinstance(ours, NotDelivered):  # The record was published, so the answer includes its position.
         document |= {"topic": ours.topic, "seq": ours.seq, "index": ours.index, "missing": list(ours.missing)}
     return document
 
@@ -284,7 +284,7 @@ OPERATIONS: Final[dict[str, Operation]] = {
     "delete-topics": Operation(Role.ADMIN, _delete_topics, _accepted, _not_accepted),
     "set-retention": Operation(Role.ADMIN, _set_retention, _accepted, _not_accepted),
     "appwrite": Operation(Role.OPERATE, _parser(cluster.AppWriteRequest), _base64, refusal_document),
-    # The endpoint of go-cluster for publishes. Our own endpoint, /publish, has more options and returns the record's position.
+    # This is go-cluster's endpoint for publishes. Our own endpoint, /publish, has more options and returns the record's position.
     "appsync": Operation(Role.OPERATE, _parser(cluster.AppSyncRequest), lambda _: {}, refusal_document),
     "requeue": Operation(Role.OPERATE, _requeue, _requeued, refusal_document),
     "publish": Operation(Role.OPERATE, _publish, _published, refusal_document),
@@ -361,7 +361,7 @@ def _document(value: Any) -> Any:
 
     Rounds floats to six decimal places.
     """
-    if hasattr(value, "__attrs_attrs__"):  # `attrs.has` is slow for the many plain values
+    if hasattr(value, "__attrs_attrs__"):  # `attrs.has` would be slow for the many plain values.
         return {key: _document(getattr(value, name)) for name, key in _keys(value.__class__).items()}
     if isinstance(value, tuple):
         return [_document(item) for item in value]
@@ -376,9 +376,10 @@ def _parse(kind: Any, value: Any) -> Any:
     if isinstance(kind, type):
         if not attrs.has(kind):
             return value
-        given = {"Pattern": "", **value} if kind is Retention else value or {}  # see `status_document`
+        # `status_document` omits the pattern from the retention of a topic.
+        given = {"Pattern": "", **value} if kind is Retention else value or {}
         return kind(**{name: _parse(_types(kind)[name], given[key]) for name, key in _keys(kind).items() if key in given})
-    if isinstance(kind, UnionType):  # X | None
+    if isinstance(kind, UnionType):  # The only unions here have the form `X | None`.
         return None if value is None else _parse(get_args(kind)[0], value)
     return tuple(_parse(get_args(kind)[0], item) for item in value or ()) if get_origin(kind) is tuple else value or {}
 

@@ -17,7 +17,7 @@ from coterie.actors.messages import Condition, Join
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.futures import refused
 
-GRACE: Final = 1.0  # seconds that a server waits after a request's own timeout, so that it can still return the cluster's error
+GRACE: Final = 1.0  # A server waits this many seconds beyond a request's own timeout, so that it can still return the cluster's error.
 
 RUNNING: Final = Condition("running")
 
@@ -71,7 +71,8 @@ class ClusterService:
             message = attrs.evolve(message, timeout=max(0.001, remaining))
         try:
             future = (self._ask_here if forwarded else self._ask)(message)
-        except Exception as error:  # noqa: BLE001 - the cluster is stopping, or refuses the message, which the caller must learn
+        except Exception as error:  # noqa: BLE001
+            # The cluster is stopping or refuses the message, and the caller must learn that.
             future = refused(error)
         if isinstance(message, Join):
             future.on_done(lambda: self.on_join("rejected" if future.error is not None else "accepted"))
@@ -87,7 +88,7 @@ def threadsafe_setter(event: asyncio.Event) -> Callable[[], None]:
     loop = asyncio.get_running_loop()
 
     def wake() -> None:
-        with contextlib.suppress(RuntimeError):  # the loop is closed if the server has stopped
+        with contextlib.suppress(RuntimeError):  # The loop is closed if the server has stopped.
             loop.call_soon_threadsafe(event.set)
 
     return wake
@@ -104,9 +105,9 @@ async def result_of(future: LightFuture, timeout: float) -> Any:
         async with asyncio.timeout(timeout):
             await done.wait()
     except TimeoutError:
-        if not future.done:  # if it is done, the answer arrived in time, but the event loop was busy
+        if not future.done:  # A future that is done was answered in time, while the event loop was busy.
             raise DeadlineExceeded(f"no answer within {timeout:g} s; the request may or may not take effect") from None
     try:
         return future.get(timeout=0)
     finally:
-        del future  # otherwise the traceback of the future's error would keep this frame, and so the request, in memory
+        del future  # The traceback of the future's error would otherwise keep this frame, and so the request, in memory.

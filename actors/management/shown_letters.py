@@ -11,7 +11,7 @@ from coterie.actors.messages import DeadLetter, Published
 from coterie.proto.dead_letter import FIELDS, PREFIX
 from coterie.proto.record_batch import KEY_HEADER, Record, content_of, visible
 
-MAX_LETTERS: Final = 1000  # in one page
+MAX_LETTERS: Final = 1000  # One page has at most this many dead letters.
 MAX_SEQ: Final = 1 << 62
 
 

@@ -17,10 +17,10 @@ from coterie.transport.grpc_server import CLIENT_STREAMS, MAX_QUESTION, Call, Ca
 from coterie.transport.tokens import Role
 
 SERVING, NOT_SERVING, SERVICE_UNKNOWN = 1, 2, 3
-MAX_WATCHES: Final = CLIENT_STREAMS // 2  # leaves other streams to authenticated clients, because a watch needs no token
-PAUSE: Final = 1.0  # seconds between checks that the client of an idle watch is still connected
+MAX_WATCHES: Final = CLIENT_STREAMS // 2  # A watch needs no token, so half of the streams stay free for authenticated clients.
+PAUSE: Final = 1.0  # The node checks at this interval, in seconds, that the client of an idle watch is still connected.
 
-_NOT_FOUND: Final = 5  # values of google.rpc.Code
+_NOT_FOUND: Final = 5  # These two constants are values of google.rpc.Code.
 _UNIMPLEMENTED: Final = 12
 
 _HealthRequest: Final = message("grpc.health.v1.HealthCheckRequest")
@@ -173,7 +173,7 @@ def _reflect(request: Any, response: Any, services: list[str]) -> None:
                 files.append(POOL.FindFileByName(request.file_by_filename).serialized_pb)
             case "file_containing_symbol":
                 files.append(_file_containing(request.file_containing_symbol).serialized_pb)
-            case "all_extension_numbers_of_type":  # proto3 messages have no extensions, so only check that the type exists
+            case "all_extension_numbers_of_type":  # Messages of proto3 have no extensions, so this case only checks that the type exists.
                 POOL.FindMessageTypeByName(request.all_extension_numbers_of_type)
                 response.all_extension_numbers_response.base_type_name = request.all_extension_numbers_of_type
             case "file_containing_extension":

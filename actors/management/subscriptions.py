@@ -29,13 +29,13 @@ from coterie.transport.grpc_server import Call, CallRefused, Method
 from coterie.transport.tokens import Role
 
 REPLICATION: Final = "cluster.v1.Replication"
-PAUSE: Final = 1.0  # seconds between checks that the client of an idle stream is still connected
-READ_BATCHES: Final = 64  # fewer than a reader's default, because a subscriber's window often ends earlier
-STALLED: Final = 30  # the stream ends after this many redeliveries without an acknowledgement
-SHOWN: Final = 60.0  # seconds that the metrics still show a subscriber after its stream has ended
-MAX_KNOWN: Final = 1024  # subscribers to remember; if there are more, forget the one that disconnected first
-MAX_TOPICS: Final = 4096  # topics to remember for each subscriber
-INTERNAL: Final = "coterie."  # how the names of coterie's own topics begin
+PAUSE: Final = 1.0  # The node checks at this interval, in seconds, that the client of an idle stream is still connected.
+READ_BATCHES: Final = 64  # A read takes fewer batches than a reader's default, because a subscriber's window often ends earlier.
+STALLED: Final = 30  # A stream ends after this many redeliveries without an acknowledgement.
+SHOWN: Final = 60.0  # The metrics still show a subscriber for this many seconds after its stream has ended.
+MAX_KNOWN: Final = 1024  # The node remembers this many subscribers. Beyond that, it forgets the one that disconnected first.
+MAX_TOPICS: Final = 4096  # The node remembers this many topics for each subscriber.
+INTERNAL: Final = "coterie."  # The names of coterie's own topics begin with this prefix.
 
 
 class SentRecord(NamedTuple):
@@ -48,10 +48,11 @@ class SentRecord(NamedTuple):
 class _Subscriber:
     """The position of a named subscriber."""
 
-    gone: float  # when its last stream ended
-    acked: dict[str, int] = attrs.field(factory=dict)  # {topic: seq up to which it has acknowledged all records}
+    gone: float  # The subscriber's last stream ended at this time.
+    # This maps a topic to the seq up to which the subscriber has acknowledged all records.
+    acked: dict[str, int] = attrs.field(factory=dict)
     stream: Subscription | None = None
-    shown: bool = False  # whether the metrics contain the subscriber
+    shown: bool = False  # This is true while the metrics contain the subscriber.
 
 
 class Subscriptions:
@@ -81,13 +82,14 @@ class Subscriptions:
         self.lock = threading.Lock()
         self.window, self.retry, self.clock, self.buffer = window, retry, clock, buffer
         self.ends = {topic: stored.next_seq for topic, stored in state.topics.items() if stored.next_seq and topic != STATE_TOPIC}
-        self._firsts = {topic: state.topics[topic].first_seq for topic in self.ends}  # the first retained records
+        # This maps each topic to the seq of its first retained record.
+        self._firsts = {topic: state.topics[topic].first_seq for topic in self.ends}
         self._metrics = metrics or ReplicationMetrics()
         self._known: dict[str, _Subscriber] = {}
         self._streams: set[Subscription] = set()
         self._tails: set[Tail] = set()
-        self._moved: dict[tuple[str, str], int] = {}  # {(subscriber, topic): seq}, the positions to send to the other nodes
-        self._unrepeated: list[tuple[str, str]] = []  # (subscriber, topic) of the positions to send again
+        self._moved: dict[tuple[str, str], int] = {}  # This maps (subscriber, topic) to a seq that must be sent to the other nodes.
+        self._unrepeated: list[tuple[str, str]] = []  # The positions of these (subscriber, topic) pairs must be sent again.
         self._topology = Topology()
         self._stopped = False
         self._counters = {"records sent again": 0, "records passed by retention": 0, "streams stalled": 0, "acks not understood": 0}
@@ -148,7 +150,7 @@ class Subscriptions:
     def stored(self, message: Stored) -> None:
         """Wake the streams after the buffer has stored new records."""
         with self.lock:
-            topics = [topic for topic in message.topics if topic != STATE_TOPIC]  # subscribers can't read the shared state
+            topics = [topic for topic in message.topics if topic != STATE_TOPIC]  # Subscribers can't read the shared state.
             for topic in topics:
                 self._firsts[topic], self.ends[topic] = message.topics[topic]
             for node_id, known in self._known.items():
@@ -168,7 +170,7 @@ class Subscriptions:
                 for stream in list(self._streams):
                     stream.end(self._topology.not_leader())
                 for known in self._known.values():
-                    known.shown = False  # the metrics drop all subscribers when the node steps down
+                    known.shown = False  # The metrics drop all subscribers when the node steps down.
 
     def stop(self) -> None:
         with self.lock:
@@ -480,8 +482,8 @@ class Tail:
             for topic, end in subscriptions.ends.items()
             if self._matches(topic)
         }
-        self._first = max(1, first or 1)  # of topics that don't exist yet
-        self._behind = dict.fromkeys(self._next)  # topics that may have records to read, in the order in which they get their turn
+        self._first = max(1, first or 1)  # Topics that don't exist yet begin at this seq.
+        self._behind = dict.fromkeys(self._next)  # These topics may have records to read. They get their turns in this order.
 
     def on_change(self, wake: Callable[[], object]) -> None:
         """Set the callback for new records and for the end of the stream.
@@ -591,7 +593,7 @@ def replication_service(ports: ReplicationPorts, refusal_of: Refusal | None = No
         codec = RequestCodec(body)
         with refuse_errors():
             request = codec.decode(cluster.AckRequest)
-            if request.node_id:  # ignore subscribers without a name, which have nothing to acknowledge
+            if request.node_id:  # A subscriber without a name has nothing to acknowledge.
                 check_caller(call, check_id(request.node_id), is_forwarded(call))
                 ports.ack(request.node_id, check_topic(request.topic), request.seq, is_forwarded(call))
         return codec.encode(cluster.AckResponse())

@@ -19,7 +19,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from coterie.transport.addresses import is_ip
 
 _AUTHORITY: Final = re.compile(r"(?P<host>\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]+)(:[0-9]{1,5})?")
-_LONGEST: Final = 100  # characters of a header that an error message quotes
+_LONGEST: Final = 100  # An error message quotes at most this many characters of a header.
 
 
 class RefuseWebPages:
@@ -46,7 +46,7 @@ class RefuseWebPages:
 
     def _refusal(self, headers: Headers, tls: bool) -> tuple[int, str] | None:
         hosts = headers.getlist("host")
-        if not tls and not all(map(self._is_ours, hosts)):  # over TLS, the browser has already checked the name against the certificate
+        if not tls and not all(map(self._is_ours, hosts)):  # Over TLS, the browser has already checked the name against the certificate.
             return 421, f"Host {_shown(hosts)} is not a name of this node: use an IP address, or add the name to mgmt_hosts"
         origins = headers.getlist("origin")
         if any(not hosts or _authority(origin) != hosts[0].lower() for origin in origins):
@@ -61,7 +61,7 @@ class RefuseWebPages:
     def _is_ours(self, authority: str) -> bool:
         match = _AUTHORITY.fullmatch(authority)
         if match is None:
-            return not authority  # HTTP/1.0 clients may send an empty name, which browsers never do
+            return not authority  # HTTP/1.0 clients may send an empty name, which browsers never do.
         host = _plain(match["host"])
         return ("." not in host and ":" not in host) or host in self._hosts or is_ip(host)
 

@@ -40,11 +40,11 @@ from coterie.transport.addresses import format_address
 from coterie.transport.errors import AddressError, BindError
 from coterie.transport.gossip import GossipTransport
 
-MAX_WAITING: Final = 1024  # packets in the inbox; further packets are dropped, like packets for a full socket buffer
-SAVE_PAUSE: Final = 0.2  # seconds between two writes of members.json
-COUNTERS_PAUSE: Final = 5.0  # seconds between two views in which only counters changed
-CONFLICT_SHOWN: Final = 60.0  # seconds until a conflict is no longer shown, if no message repeats it
-MEMBERS_SHOWN: Final = 5  # in the warning about blocked UDP
+MAX_WAITING: Final = 1024  # The inbox holds this many packets. Further packets are dropped, as by a full socket buffer.
+SAVE_PAUSE: Final = 0.2  # At least this many seconds pass between two writes of members.json.
+COUNTERS_PAUSE: Final = 5.0  # At least this many seconds pass between two views in which only counters changed.
+CONFLICT_SHOWN: Final = 60.0  # A conflict is shown for this many seconds after the last message that repeats it.
+MEMBERS_SHOWN: Final = 5  # The warning about blocked UDP names at most this many members.
 
 OnChange = Callable[[MembershipView, MembershipEvent | None], None]
 
@@ -98,13 +98,13 @@ class MembershipActor(Actor[MembershipMessage]):
         self._store = MemberStore(members_path, node) if members_path else None
         self._disk = Workers(f"{node}/membership-disk", 1, 1)
         self._counters: Counter[str] = Counter()
-        self._arrived = self._taken = 0  # packets
+        self._arrived = self._taken = 0  # These fields count the packets that have arrived, and those that the actor has taken.
         self._conflicts: dict[str, effects.AddressConflict] = {}
         self._conflict_count, self._conflict_at = 0, 0.0
         self._udp_warning = ""
         self._left = False
-        self._leaving: list[tuple[float, LightFuture]] = []  # (deadline, reply) of each LeaveGossip
-        # Our answer to a push/pull. We keep it ready because the transport's stream threads must not wait for this actor.
+        self._leaving: list[tuple[float, LightFuture]] = []  # Each item is the (deadline, reply) of one `LeaveGossip`.
+        # This is our answer to a push/pull. We keep it ready because the transport's stream threads must not wait for this actor.
         self._states: tuple[NodeState, ...] = ()
 
     # -- start and stop ---------------------------------------------------------------------------------------------------------------
@@ -137,7 +137,7 @@ class MembershipActor(Actor[MembershipMessage]):
         self._core = MembershipCore(self.node, *me, self._meta, incarnation, self._settings, now, self._rng)
         self._search.begin(me, addresses, now)
         self._shown: tuple[object, ...] = ()
-        self._saved = (-1, -1)  # the value of `_savable` when the file was last written
+        self._saved = (-1, -1)  # `_savable` had this value when the file was last written.
         self._shown_counters: dict[str, int] = {}
         self._show_at = self._save_at = now
         self.flush()
@@ -152,7 +152,7 @@ class MembershipActor(Actor[MembershipMessage]):
         if not hasattr(self, "_dialler"):
             return
         if hasattr(self, "_core"):
-            self._core.gossip_now(time.monotonic())  # the latest metadata may say that this node stops
+            self._core.gossip_now(time.monotonic())  # The latest metadata may say that this node stops.
             for packet in self._core.take().packets:
                 self._transport.send(packet.ip, packet.port, packet.messages, packet.crc)
         self._transport.close()
@@ -369,7 +369,7 @@ class MembershipActor(Actor[MembershipMessage]):
             self._conflicts.clear()
         for member in members:
             conflict = self._conflicts.get(member.name)
-            if conflict is not None and conflict.claimed == (member.ip, member.port):  # the member has moved to that address
+            if conflict is not None and conflict.claimed == (member.ip, member.port):  # The member has moved to the claimed address.
                 del self._conflicts[member.name]
         return tuple(map(_describe, self._conflicts.values()))
 

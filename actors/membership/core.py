@@ -34,7 +34,7 @@ from coterie.proto.gossip_messages import (
     Suspect,
 )
 
-RETURNED_DIALS: Final = 10  # how many push/pulls with returned members the whole cluster makes in a `reconnect_interval`
+RETURNED_DIALS: Final = 10  # The whole cluster makes this many push/pulls with returned members in one `reconnect_interval`.
 
 
 class MembershipCore:
@@ -156,7 +156,7 @@ class MembershipCore:
         self._updates.merge(states, partner, now)
         self._out.counters["join_merged" if join else "merged"] += 1
         if partner is not None and self._me.incarnation != before and self._me.state == ALIVE:
-            self._out.push_pull(partner)  # the partner must learn at once that this node has refuted a false message
+            self._out.push_pull(partner)  # The partner must learn at once that this node has refuted a false message.
         self._gossip_soon(now)
 
     def stream_pinged(self, seq_no: int, answered: bool) -> None:

@@ -132,7 +132,8 @@ class Dialler:
 
     def __init__(self, node: str, transport: GossipTransport, tell: Callable[[Result], object], timeout: float) -> None:
         self._node, self._transport, self._tell, self._timeout = node, transport, tell, timeout
-        # Two pools: a push/pull can hang for ten seconds, and must not delay a ping that could save a member from suspicion.
+        # There are two pools, because a push/pull can hang for ten seconds. It must not delay a ping that could save a member from
+        # suspicion.
         self._dials = Workers(f"{node}/gossip-dial", STREAM_THREADS, WAITING)
         self._pings = Workers(f"{node}/gossip-ping", PING_THREADS, WAITING)
 

@@ -18,7 +18,7 @@ from coterie.transport.addresses import is_ip, parse_address
 from coterie.transport.text_files import ascii_text
 
 MAX_FILE_BYTES: Final = 1 << 20
-PROBLEMS_SHOWN: Final = 5  # how many invalid lines of one source are reported
+PROBLEMS_SHOWN: Final = 5  # At most this many invalid lines of one source are reported.
 
 
 class StaticSeeds:
@@ -47,7 +47,7 @@ class FileSeeds:
     def __init__(self, path: str, variable: str, refresh: float, environ: Mapping[str, str] = os.environ) -> None:
         self.refresh: float | None = refresh
         self._path, self._variable, self._environ = path, variable, environ
-        self._last: dict[str, tuple[str, ...]] = {}  # file -> the latest valid seeds in it
+        self._last: dict[str, tuple[str, ...]] = {}  # This maps each file to the latest valid seeds in it.
 
     def find(self) -> Found:
         value = self._environ.get(self._variable, "") if self._variable else ""
@@ -60,12 +60,13 @@ class FileSeeds:
     def _find_in_files(self) -> Found:
         names = [self._path]
         if glob.has_magic(self._path):
-            names = sorted(glob.glob(self._path, recursive=True))  # noqa: PTH207 - pathlib accepts no absolute pattern
+            # `pathlib` accepts no absolute pattern.
+            names = sorted(glob.glob(self._path, recursive=True))  # noqa: PTH207
         if not names:
             stay = "; the previous seeds stay in use" if any(self._last.values()) else ""
             return Found(self._seeds(), (f"no file matches {self._path}{stay}",))
         problems: list[str] = []
-        last, self._last = self._last, {}  # the seeds of a deleted file are dropped if other files match
+        last, self._last = self._last, {}  # The seeds of a deleted file are dropped if other files match.
         for name in names:
             try:
                 found = _parse(_read(name), name)
@@ -101,7 +102,7 @@ def _read(name: str) -> str:
     """Return the contents of a file. Raises OSError."""
     path = Path(name)
     found = path.stat()
-    if not stat.S_ISREG(found.st_mode):  # reading a pipe might never end
+    if not stat.S_ISREG(found.st_mode):  # Reading a pipe might never end.
         raise OSError("it is not a regular file")
     if found.st_size > MAX_FILE_BYTES:
         raise OSError(f"it has {found.st_size} bytes, but the limit is {MAX_FILE_BYTES}")

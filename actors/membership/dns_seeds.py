@@ -18,19 +18,19 @@ from coterie.transport.addresses import format_address, is_ip
 from coterie.transport.name_lookup import Lookup, Records, Resolver
 
 LONGEST_TTL: Final = 3600.0
-LONGEST_ABSENCE: Final = 60.0  # seconds until the next lookup of a name that did not exist
-HOLD: Final = 600.0  # seconds after the TTL for which addresses stay in use; later they may belong to other hosts
+LONGEST_ABSENCE: Final = 60.0  # A name that did not exist is looked up again after at most this many seconds.
+HOLD: Final = 600.0  # Addresses stay in use for this many seconds after their TTL. Later, they may belong to other hosts.
 
 
 @attrs.define
 class _Answer:
     """The latest answer to one query."""
 
-    due: float = 0.0  # when to repeat the query
-    until: float = 0.0  # how long `values` may be used
+    due: float = 0.0  # The query is repeated at this time.
+    until: float = 0.0  # `values` may be used until this time.
     values: tuple[Any, ...] = ()
     error: Lookup | None = None
-    used: bool = False  # whether the current call of `find` has used this answer
+    used: bool = False  # This is true if the current call of `find` has used this answer.
 
 
 class DnsSeeds:
@@ -60,7 +60,7 @@ class DnsSeeds:
     def _find(self, name: str) -> Found:
         if is_ip(name):
             return Found((format_address(name, self._port),))
-        if not seed_problem(name):  # a host:port, which is resolved when this node connects to it
+        if not seed_problem(name):  # The name is a host:port, which is resolved when this node connects to it.
             return Found((name,))
         labels = name.split(".")
         if len(labels) >= 3 and labels[0].startswith("_") and labels[1].startswith("_"):
@@ -72,11 +72,11 @@ class DnsSeeds:
         found = [Found((), _problems(name, answer))]
         for target in sorted(answer.values, key=lambda t: (t.priority, -t.weight, t.host, t.port)):
             host = target.host.rstrip(".")
-            if not host:  # "." means that the service does not exist (RFC 2782)
+            if not host:  # The target "." means that the service does not exist (RFC 2782).
                 found.append(Found((), (f"{name}: its SRV record says that there is no such service",)))
             elif not target.port:
                 found.append(Found((), (f"{name}: its SRV record for {host} has port 0",)))
-            elif is_ip(host):  # the RFC forbids an IP address here, but it is common
+            elif is_ip(host):  # The RFC forbids an IP address here, but such records are common.
                 found.append(Found((format_address(host, target.port),)))
             else:
                 found.append(self._addresses(target.host, target.port))

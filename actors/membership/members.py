@@ -38,7 +38,7 @@ class Suspicion:
     def __init__(self, accuser: str, wanted: int, shortest: float, longest: float, now: float) -> None:
         self.wanted = wanted
         self.confirmations = 0
-        self._accusers = {accuser}  # gossip returns the first accuser's message, which is not a confirmation
+        self._accusers = {accuser}  # Gossip returns the first accuser's message, which is not a confirmation.
         self._shortest, self._longest = shortest, longest
         self._started = now
         self.deadline = now + (longest if wanted > 0 else shortest)
@@ -71,11 +71,13 @@ class Peer:
         self.state = ALIVE
         self.since = now
         self.suspicion: Suspicion | None = None
-        self.claim: Alive | None = None  # an alive message from another address, which is applied if the member at the known address dies
-        self.conflict: tuple[str, int] | None = None  # the latest conflicting address that was reported
-        self.heard = False  # whether the member has answered or pinged this node
-        self.unsolicited = False  # whether this node learned of the member without asking, and has never heard from it
-        # Whether the member came back from suspect, dead or left and still needs a push/pull (`MembershipCore._update_returned_member`).
+        # This alive message came from another address. It is applied if the member at the known address dies.
+        self.claim: Alive | None = None
+        self.conflict: tuple[str, int] | None = None  # This is the latest conflicting address that was reported.
+        self.heard = False  # This is true once the member has answered or pinged this node.
+        self.unsolicited = False  # This is true if this node learned of the member without asking, and has never heard from it.
+        # This is true if the member came back from suspect, dead or left, and still needs a push/pull (see
+        # `MembershipCore._update_returned_member`).
         self.returned = False
 
     def adopt(self, alive: Alive) -> None:
@@ -115,9 +117,10 @@ class Members:
         self.me = me
         self._rng = rng
         self._by_name = {me.name: me}
-        self._round = [me]  # the members in the order in which they are probed
+        self._round = [me]  # The members are probed in this order.
         self._next = 0
-        self.unheard = self.unsolicited = 0  # how many members never contacted this node, and how many of these it did not ask for
+        # `unheard` counts the members that never contacted this node. `unsolicited` counts those among them that it did not ask for.
+        self.unheard = self.unsolicited = 0
 
     def __len__(self) -> int:
         return len(self._by_name)

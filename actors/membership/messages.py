@@ -41,14 +41,16 @@ class MembershipView:
 
     members: tuple[Member, ...] = ()
     counters: dict[str, int] = attrs.field(factory=dict)
-    seeds: dict[str, str] = attrs.field(factory=dict)  # each configured or discovered seed -> the result of the latest attempt to reach it
+    # This maps each configured or discovered seed to the result of the latest attempt to reach it.
+    seeds: dict[str, str] = attrs.field(factory=dict)
     warnings: tuple[StatusWarning, ...] = ()
-    discovery: tuple[str, ...] = ()  # problems with this node's own seeds
-    sought: bool = False  # whether the lookup of seeds has succeeded at least once
-    unheard: tuple[Member, ...] = ()  # members that a seed reports as dead or suspect, and that gossip does not know
-    answered_by: dict[str, tuple[str, str]] = attrs.field(factory=dict)  # seed -> id and gossip address of the member that answered there
-    lookup_problems: tuple[str, ...] = ()  # those of `discovery` that concern the lookup itself
-    settled: bool = True  # see `Found.settled`
+    discovery: tuple[str, ...] = ()  # These texts describe problems with this node's own seeds.
+    sought: bool = False  # This is true once the lookup of seeds has succeeded.
+    unheard: tuple[Member, ...] = ()  # A seed reports these members as dead or suspect, and gossip does not know them.
+    # This maps a seed to the id and gossip address of the member that answered there.
+    answered_by: dict[str, tuple[str, str]] = attrs.field(factory=dict)
+    lookup_problems: tuple[str, ...] = ()  # These are the problems in `discovery` that concern the lookup itself.
+    settled: bool = True  # This is false while the next lookups are likely to show further seeds.
 
 
 @attrs.define(frozen=True)

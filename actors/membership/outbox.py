@@ -16,11 +16,11 @@ from coterie.actors.membership.members import Members
 from coterie.actors.membership.settings import GossipSettings
 from coterie.proto.gossip_messages import Message
 
-COMPOUND_BYTES: Final = 2  # type and number of parts
-PART_BYTES: Final = 2  # the length of each part
+COMPOUND_BYTES: Final = 2  # A compound message has one byte for its type and one for its number of parts.
+PART_BYTES: Final = 2  # The length of each part takes this many bytes.
 MAX_PARTS: Final = 255
-CRC_BYTES: Final = 5  # type and checksum
-CRC_SINCE: Final = 5  # the first protocol version with checksums
+CRC_BYTES: Final = 5  # A checksum header has one byte for its type and four for the checksum.
+CRC_SINCE: Final = 5  # This is the first protocol version with checksums.
 
 
 @attrs.define
@@ -41,7 +41,7 @@ class Broadcasts:
     def __init__(self, encode: Callable[[Message], bytes]) -> None:
         self._encode = encode
         self._queue: dict[str, _Broadcast] = {}
-        self.serial = 0  # the number of updates so far
+        self.serial = 0  # This counts the updates so far.
 
     def __len__(self) -> int:
         return len(self._queue)

@@ -18,10 +18,10 @@ from coterie.actors.membership.settings import GossipSettings
 from coterie.actors.membership.updates import Updates
 from coterie.proto.gossip_messages import ALIVE, DEAD, SUSPECT, Ack, IndirectPing, Nack, Ping, Suspect
 
-STREAM_PING_SINCE: Final = 3  # the first protocol version whose members answer pings over TCP
+STREAM_PING_SINCE: Final = 3  # This is the first protocol version whose members answer pings over TCP.
 NACK_SINCE: Final = 4
-NO_PROBE: Final = 0  # the sequence number of pings whose answer doesn't matter; other numbers begin at 1
-UDP_BLOCKED_AFTER: Final = 3  # probes of one member in a row that only TCP has answered
+NO_PROBE: Final = 0  # A ping whose answer doesn't matter has this sequence number. Other numbers begin at 1.
+UDP_BLOCKED_AFTER: Final = 3  # UDP counts as blocked after this many probes of one member in a row that only TCP has answered.
 
 
 @attrs.define
@@ -68,7 +68,7 @@ class Prober:
         self._probe: _Probe | None = None
         self._relays: dict[int, _Relay] = {}
         self._next = now + settings.probe_interval
-        self._only_over_stream: dict[str, list[int]] = {}  # {member: its latest probes that only TCP has answered}
+        self._only_over_stream: dict[str, list[int]] = {}  # This maps a member to its latest probes that only TCP has answered.
 
     def without_udp(self) -> tuple[tuple[str, tuple[str, int]], ...]:
         """Return the name and address of each member that answers only over TCP."""

@@ -15,10 +15,10 @@ from coterie.actors.membership.seed_source import Discovery, Found
 from coterie.transport.addresses import format_address, is_loopback
 from coterie.transport.errors import AddressError
 
-SETTLE: Final = 3.0  # seconds without a new seed after which the list has settled
-FORGET: Final = 60.0  # seconds for which answers must omit a seed before it is dropped
-SOON: Final = 0.5  # seconds between lookups while the list has not settled
-EAGER: Final = 60.0  # seconds after the start in which a lookup comes every second, because other replicas start too
+SETTLE: Final = 3.0  # The list has settled after this many seconds without a new seed.
+FORGET: Final = 60.0  # A seed is dropped once the answers have omitted it for this many seconds.
+SOON: Final = 0.5  # Lookups are this many seconds apart while the list has not settled.
+EAGER: Final = 60.0  # For this many seconds after the start, a lookup comes every second, because other replicas start too.
 MAX_SEEDS: Final = 256
 
 
@@ -61,8 +61,8 @@ class RecentSeeds:
         self.refresh: float | None = SOON
         self._source, self._fixed, self._clock = source, fixed, clock
         self._began = self._last = clock()
-        self._absent: dict[str, float] = {}  # {seed: seconds since an answer has shown it}
-        self._quiet = 0.0  # seconds since an answer has shown a new seed
+        self._absent: dict[str, float] = {}  # This maps each seed to the seconds since an answer last showed it.
+        self._quiet = 0.0  # This many seconds have passed since an answer showed a new seed.
 
     def find(self) -> Found:
         found, now = self._source.find(), self._clock()

@@ -16,7 +16,7 @@ class Found:
 
     seeds: tuple[str, ...] = ()
     problems: tuple[str, ...] = ()
-    settled: bool = True  # False: the next calls may well show further seeds
+    settled: bool = True  # This is false while the next calls are likely to show further seeds.
 
 
 class Discovery(Protocol):

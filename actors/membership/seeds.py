@@ -24,15 +24,16 @@ from coterie.transport.logs import Log
 
 Address = tuple[str, int]
 
-FIRST_PAUSE: Final = 1.0  # seconds until the next attempt after a seed did not answer; doubles with each failure
+FIRST_PAUSE: Final = 1.0  # A seed that did not answer is tried again after this many seconds. The pause doubles with each failure.
 SHORTEST_PAUSE: Final = 0.2
 LONGEST_PAUSE: Final = 30.0
-RECHECK: Final = 10.0  # seconds until the address of a present member is checked again
-ANSWER_HOLDS: Final = 60.0  # seconds until the next attempt if a seed answered, but no member has its address (for example a load balancer)
+RECHECK: Final = 10.0  # The address of a present member is checked again after this many seconds.
+# If a seed answers but no member has its address, as with a load balancer, the next attempt comes after this many seconds.
+ANSWER_HOLDS: Final = 60.0
 REMEMBER: Final = 24 * 3600.0
-MAX_DIALS: Final = 4  # simultaneous connections to seeds
+MAX_DIALS: Final = 4  # At most this many connections to seeds are open at once.
 ATTEMPTS_SHOWN: Final = 3
-MAX_REPORTED: Final = 100  # at most this many dead members are kept from the answers of seeds
+MAX_REPORTED: Final = 100  # At most this many dead members are kept from the answers of seeds.
 
 REACHED, THIS_NODE, NOT_YET, UNHEARD = "reached", "this node", "not dialled yet", "silent"
 
@@ -41,14 +42,14 @@ REACHED, THIS_NODE, NOT_YET, UNHEARD = "reached", "this node", "not dialled yet"
 class _Seed:
     text: str
     due: float
-    until: float = math.inf  # when to forget this member from before a restart; infinity for a seed
+    until: float = math.inf  # A member from before a restart is forgotten at this time. For a seed, the time is infinite.
     pause: float = FIRST_PAUSE
     address: Address | None = None
     dialling: bool = False
-    tried: float = -math.inf  # when the latest attempt ended
-    heard: bool = False  # whether the seed has answered
+    tried: float = -math.inf  # The latest attempt ended at this time.
+    heard: bool = False  # This is true once the seed has answered.
     state: str = NOT_YET
-    member: tuple[str, str] | None = None  # id and gossip address of the member that answered last
+    member: tuple[str, str] | None = None  # This holds the id and gossip address of the member that answered last.
 
     @property
     def remembered(self) -> bool:
@@ -182,7 +183,7 @@ class SeedSearch:
         self._discovering = False
         self.problems: tuple[str, ...] = ()
         self._reported: dict[str, NodeState] = {}
-        self.found_seeds = False  # `discovery` has succeeded at least once
+        self.found_seeds = False  # This is true once `discovery` has succeeded.
         self.settled = True
 
     def begin(self, me: Address, remembered: Iterable[str], now: float) -> None:
@@ -228,7 +229,7 @@ class SeedSearch:
             self.schedule.failed(result.seed, result.address, result.error, now)
         elif result.address is None:
             self.schedule.resolved_to_me(result.seed, now)
-        elif not result.answer.nodes:  # such an answer doesn't show that the seed knows no cluster
+        elif not result.answer.nodes:  # An empty answer doesn't show that the seed knows no cluster.
             self.schedule.failed(result.seed, result.address, "it is still starting", now)
         else:
             sender = result.answer.nodes[0]

@@ -24,19 +24,19 @@ class GossipSettings:
     retransmit_mult: int = 4
     push_pull_interval: float = 30.0
     stream_timeout: float = 10.0
-    packet_bytes: int = 1400  # the largest datagram; the actor subtracts the overhead of encryption
+    packet_bytes: int = 1400  # A datagram has at most this many bytes. The actor subtracts the overhead of encryption.
 
     # The following settings do not exist in memberlist.
-    retention: float = 24 * 3600.0  # how long a dead or left member is remembered
-    reconnect_interval: float = 10.0  # time between two attempts to reach a dead member
-    # How long another address must wait before it can take the name of a dead member. A left member's name is free at once.
+    retention: float = 24 * 3600.0  # A dead or left member is remembered for this many seconds.
+    reconnect_interval: float = 10.0  # Attempts to reach a dead member are this many seconds apart.
+    # Another address must wait this many seconds before it can take the name of a dead member. A left member's name is free at once.
     reclaim_after: float = 0.0
-    incarnation_jump: int = 1 << 20  # the largest credible increase of an incarnation (see `Updates`)
-    stall: float = 1.0  # if `tick` is called later than this, the process was suspended
+    incarnation_jump: int = 1 << 20  # This is the largest credible increase of an incarnation (see `Updates`).
+    stall: float = 1.0  # If `tick` is called more than this many seconds late, the process was suspended.
     max_members: int = 65_536
-    # Limits for members that never contacted this node. They only apply while such members outnumber the others.
-    max_unheard: int = 4096  # members learned from push/pulls that this node started
-    max_unsolicited: int = 256  # members learned from messages that this node did not ask for
+    # The next two limits are for members that never contacted this node. They apply only while such members outnumber the others.
+    max_unheard: int = 4096  # This limits the members learned from push/pulls that this node started.
+    max_unsolicited: int = 256  # This limits the members learned from messages that this node did not ask for.
     max_relays: int = 1024
 
     def retransmit_limit(self, members: int) -> int:
@@ -45,7 +45,7 @@ class GossipSettings:
 
     def suspicion_bounds(self, members: int) -> tuple[float, float]:
         """Return the shortest and longest time until a suspect is declared dead."""
-        scale = math.floor(max(1.0, math.log10(max(1, members))) * 1000) / 1000  # rounded as in Go
+        scale = math.floor(max(1.0, math.log10(max(1, members))) * 1000) / 1000  # The scale is rounded as in Go's memberlist.
         shortest = self.suspicion_mult * scale * self.probe_interval
         return shortest, self.suspicion_max_mult * shortest
 

@@ -27,7 +27,7 @@ from coterie.actors.membership.outbox import GossipOutbox
 from coterie.actors.membership.settings import GossipSettings
 from coterie.proto.gossip_messages import ALIVE, DEAD, LEFT, SUSPECT, VSN, Alive, Dead, NodeState, Suspect
 
-HIGHEST: Final = 0xFFFFFFFF  # an incarnation has 32 bits
+HIGHEST: Final = 0xFFFFFFFF  # An incarnation has 32 bits.
 
 
 def speaks_our_protocol(vsn: bytes) -> bool:
@@ -88,7 +88,7 @@ class Updates:
             self._counters["alive_old"] += 1
             return
         if me.address != (message.ip, message.port):
-            self._report_conflict(me, message)  # this may also be a message about the old address of this node
+            self._report_conflict(me, message)  # The message may also be about the old address of this node.
         elif message.incarnation == me.incarnation and message.meta == me.meta and message.vsn == me.vsn:
             return
         self._refute(message.incarnation, "alive")
@@ -211,7 +211,7 @@ class Updates:
         elif message.incarnation < peer.incarnation:
             self._counters["accusation_old"] += 1
             if peer is self._members.me and peer.state == ALIVE and peer.name not in self._out.updates:
-                self.announce()  # the accuser has missed the refutation
+                self.announce()  # The accuser has missed the refutation.
         elif peer is self._members.me:
             if peer.state != LEFT:
                 self._refute(message.incarnation, reason)

@@ -9,7 +9,6 @@ import sys
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
-from coterie.actors.errors import InvalidRequest
 from coterie.actors.runtime.arguments import if_valid, plain, size, switch, whole
 from coterie.actors.runtime.durations import Duration, seconds
 
@@ -36,14 +35,14 @@ def is_one_record(data: object) -> bool:
     """Return whether `data` is a single value, whose parts must not become records."""
     if isinstance(data, (bytes, bytearray, memoryview, str, Mapping)) or not isinstance(data, Iterable):
         return True
-    return hasattr(data, "model_dump_json")  # a pydantic model iterates over its fields
+    return hasattr(data, "model_dump_json")  # A pydantic model is one value, although it iterates over its fields.
 
 
 def as_records(data: Any) -> Any:
     return data if is_one_record(data) else list(data)
 
 
-if TYPE_CHECKING:  # type checkers don't follow a generic converter
+if TYPE_CHECKING:  # Type checkers don't follow a generic converter.
 
     def as_text(value: str) -> str: ...
 
@@ -70,13 +69,6 @@ def as_handler_name(value: str | int | UUID | None) -> str | None:
     return None if value is None else as_actor_name(value)
 
 
-def either(name: str, value: T | None, alias: str, other: T | None) -> T | None:
-    """Return the value of an option that has two names. Raises InvalidRequest."""
-    if value is not None and other is not None and value != other:
-        raise InvalidRequest(f"{name}={value!r:.80} and {alias}={other!r:.80} are the same option; pass only one of them")
-    return other if value is None else value
-
-
 def to_seconds(value: Duration | None) -> float | None:
     """Convert a duration of a request to seconds."""
     return value if value is None or type(value) is float else if_valid(seconds, value)
@@ -99,7 +91,7 @@ def as_switch(value: bool) -> bool:
 
 
 def as_id(value: Any) -> Any:
-    uuid = sys.modules.get("uuid")  # the caller has imported it if the value is a UUID
+    uuid = sys.modules.get("uuid")  # If the value is a UUID, the caller has already imported the module.
     return str(value) if uuid is not None and isinstance(value, uuid.UUID) else plain(value)
 
 
@@ -109,6 +101,7 @@ def as_headers(value: Any) -> Any:
 
 def as_names(value: Iterable[str]) -> Sequence[str]:
     names = as_listed(value)
-    if isinstance(names, list) and len(names) == 1 and isinstance(names[0], (list, tuple, set)):  # `delete_topics(["a", "b"])`
+    # The caller has passed one collection, as in `delete_topics(["a", "b"])`.
+    if isinstance(names, list) and len(names) == 1 and isinstance(names[0], (list, tuple, set)):
         names = list(names[0])
     return tuple(map(plain, names)) if isinstance(names, list) else names

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal, TypedDict, TypeVar
 
 import attrs
 
@@ -29,7 +29,6 @@ from coterie.actors.messages.fields import (
     as_switch,
     as_text,
     as_whole,
-    either,
     to_seconds,
 )
 from coterie.actors.messages.status import ClusterStatus, Retention
@@ -40,7 +39,7 @@ if TYPE_CHECKING:
     from uuid import UUID
 
 Reply_co = TypeVar("Reply_co", covariant=True)
-_LOCAL = {"local": True}  # marks a field that `process.codec` does not send
+_LOCAL = {"local": True}  # This metadata marks a field that `process.codec` does not send.
 
 
 class Request(Generic[Reply_co]):
@@ -308,6 +307,30 @@ class Subscribe:
     past: bool = attrs.field(default=False, converter=as_switch)
 
 
+class RegisterOptions(TypedDict, total=False):
+    """The keywords that `register` and `@cluster.actor` pass to `RegisterHandler`."""
+
+    start_at: StartAt | None
+    topics: str | None
+    type: Any
+    args: Sequence[Any]
+    kwargs: Mapping[str, Any] | None
+    grace: Duration | None
+    strict: bool
+    unfit: Unfit
+    concurrency: int | None
+    backoff: Duration | None
+    max_backoff: Duration | None
+    row_budget: int | str | None
+    history: Duration | None
+    history_budget: int | str | None
+    timeout: Duration | None
+
+
+def _or_empty(kwargs: Mapping[str, Any] | None) -> Mapping[str, Any]:
+    return {} if kwargs is None else kwargs
+
+
 @attrs.define(frozen=True)
 class RegisterHandler(Request[bool]):
     """Deliver to the running actor `ref`. Returns True.
@@ -324,14 +347,10 @@ class RegisterHandler(Request[bool]):
         type: The type of these messages, such as a dataclass. None: bytes.
         args, kwargs: If `ref` is a class, the arguments of its constructor.
         grace: How long the next actor waits for one that stops, including its `on_stop`. None: 10 s.
-        finish: For a class, whether a message keeps its place and runs again until it returns, or raises a deliberate error.
-            Those are `RejectRecord` and the subclasses of `HandlerFailed`. An ask that has begun no step or ask fails at once.
-        strict: For a class, whether each attempt at a message must follow the path of the earlier ones. It includes `finish`.
-            A failed step or ask is tried again, and an attempt that leaves its path stops with `PathChanged`.
+        strict: For a class, whether a failing message keeps its place until it returns, or raises a deliberate error. With False,
+            a tell, a timer or a record that has begun no step or ask becomes a dead letter after `Config.repl_attempts` attempts.
         unfit: For a class, "letter" makes a dead letter of a message that it can't take, unless that has begun a step or an ask.
-            With "wait" and `finish`, such a message waits for a deploy, and blocks later ones.
-        retries: For a class, how often a message runs again after it has raised. None: as `Config.repl_attempts` says.
-            With `math.inf`, it waits until it succeeds, so its actor keeps the order.
+            With "wait", such a message is retried like any other, so it waits for a deploy, and blocks later ones.
         concurrency: With `each="key"`, how many calls run at a time in this process. None: 16 threads, or 1,000 coroutines.
         backoff: For a class, the pause before the first retry. It doubles, and has jitter. None: `Config.repl_retry`.
         max_backoff: For a class, the longest pause before a retry. None: ten minutes, or `backoff` if that is longer.
@@ -339,7 +358,6 @@ class RegisterHandler(Request[bool]):
         history: For a class, how long the cluster keeps a record of each finished message, such as "7d". None: it keeps no history.
         history_budget: The size of that history, beyond which the oldest records go. None: 256 MiB.
         timeout: For an `AsyncClusterActor`, the time after which a call is cancelled, and has failed. None: no limit.
-        start, topic: Other names for `start_at` and `topics`.
 
     Raises:
         InvalidRequest: `ref` is not a running handler, or a value is not valid.
@@ -352,12 +370,10 @@ class RegisterHandler(Request[bool]):
     topics: str | None = attrs.field(default=None, converter=as_name)
     type: Any = attrs.field(default=None, kw_only=True)
     args: Sequence[Any] = attrs.field(default=(), kw_only=True, repr=False, hash=False, metadata=_LOCAL)
-    kwargs: Mapping[str, Any] = attrs.field(factory=dict, kw_only=True, repr=False, hash=False, metadata=_LOCAL)
+    kwargs: Mapping[str, Any] = attrs.field(factory=dict, kw_only=True, converter=_or_empty, repr=False, hash=False, metadata=_LOCAL)
     grace: float | None = attrs.field(default=None, kw_only=True, converter=to_seconds, metadata=_LOCAL)
-    finish: bool = attrs.field(default=False, kw_only=True, metadata=_LOCAL)
-    strict: bool = attrs.field(default=False, kw_only=True, metadata=_LOCAL)
+    strict: bool = attrs.field(default=True, kw_only=True, metadata=_LOCAL)
     unfit: Unfit = attrs.field(default="wait", kw_only=True, metadata=_LOCAL)
-    retries: float | None = attrs.field(default=None, kw_only=True, metadata=_LOCAL)
     concurrency: int | None = attrs.field(default=None, kw_only=True, metadata=_LOCAL)
     backoff: float | None = attrs.field(default=None, kw_only=True, converter=to_seconds, metadata=_LOCAL)
     max_backoff: float | None = attrs.field(default=None, kw_only=True, converter=to_seconds, metadata=_LOCAL)
@@ -365,19 +381,12 @@ class RegisterHandler(Request[bool]):
     history: float | None = attrs.field(default=None, kw_only=True, converter=to_seconds, metadata=_LOCAL)
     history_budget: int | None = attrs.field(default=None, kw_only=True, converter=as_size, metadata=_LOCAL)
     timeout: float | None = attrs.field(default=None, kw_only=True, converter=to_seconds, metadata=_LOCAL)
-    start: StartAt | None = attrs.field(default=None, kw_only=True, repr=False, converter=as_start_at, metadata=_LOCAL)
-    topic: str | None = attrs.field(default=None, kw_only=True, repr=False, converter=as_name, metadata=_LOCAL)
-    # The library sets this for a handler that continues: {topic: next record}.
+    # The library sets this for a handler that continues. It maps each topic to the seq of its next record.
     seen: dict[str, int] | None = attrs.field(default=None, kw_only=True)
-    # The library sets this if the node gets the registration late: when it was made, in seconds since the epoch.
+    # The library sets this if the node gets the registration late. It is the time of the registration, in seconds since the epoch.
     since: float | None = attrs.field(default=None, kw_only=True)
-    # The library sets this for a topic function: what tells it from another one with the same name.
+    # The library sets this for a topic function, to distinguish it from another function with the same name.
     function: str | None = attrs.field(default=None, kw_only=True)
-
-    def __attrs_post_init__(self) -> None:
-        for name, alias in (("start_at", "start"), ("topics", "topic")):
-            object.__setattr__(self, name, either(name, getattr(self, name), alias, getattr(self, alias)))
-            object.__setattr__(self, alias, None)  # so that `attrs.evolve` can change the option
 
 
 @attrs.define(frozen=True)
@@ -409,7 +418,7 @@ class SetRetention(Request[bool]):
 
     Raises:
         NotLeader, NoQuorum: The rule was not set.
-        InvalidRequest: The rule is not valid, or a server runs a version without support for such rules.
+        InvalidRequest: The rule is not valid.
     """
 
     retention: Retention
@@ -627,7 +636,8 @@ class DeadLetter:
     key: str = ""
     method: str = ""
     arguments: str | None = None
-    fate: str = attrs.field(default="", eq=False)  # a letter stays the same one when it is requeued
+    # Comparisons ignore the fate, because a letter stays the same letter when it is requeued.
+    fate: str = attrs.field(default="", eq=False)
 
     @property
     def is_open(self) -> bool:

@@ -8,7 +8,6 @@ from typing import Final, NamedTuple
 import attrs
 
 from coterie.actors.messages.fields import as_size, as_text, as_whole, to_seconds
-from coterie.proto.earlier_warnings import received, with_facts
 from coterie.proto.status_warnings import NOTICE, Facts, StatusWarning
 
 
@@ -256,7 +255,7 @@ class CacheStatus:
         hits, misses: Keys that reads have found or not, since this node started.
         evictions, expired: Keys that were removed for lack of space, or by their `ttl`, since this node started.
         caches: The 100 largest caches.
-        old_nodes: The nodes whose version keeps the cache off.
+        old_nodes: The nodes that keep the cache off: servers of go-cluster, and nodes of an unsupported version.
         mirror_off: Why this node can't share hits with the processes of its host through memory, or "".
     """
 
@@ -342,7 +341,7 @@ class ActorStatus:
         asking_keys: Keys that wait for another actor. None unless it is a class with keys.
         hung_keys: Keys whose call doesn't end, up to 16 for each process. None likewise.
         unkept_letters: Those of `dead_letters` that only the topic has. Retention may have removed them.
-        calls: Calls that have ended so far, including retries. Processes before version 0.8.0 report none.
+        calls: Calls that have ended so far, including retries.
         failed_calls: Those that have raised, apart from subclasses of `HandlerFailed` in an `ask`.
         rows: The rows of all its keys. None unless it is a class with rows, like the next two.
         row_bytes: Their size, as the budget counts it.
@@ -439,8 +438,8 @@ class ClusterStatus:
         dead_letters: {topic: number of dead letters since `answered_by` started}.
         topics: The first 10,000 topics in alphabetical order.
         topics_left_out: Number of topics that are missing in `topics`.
-        may_fail: How many more voters may fail before the cluster stops accepting writes. This and `silent` are None if a node of an
-            older version has answered.
+        may_fail: How many more voters may fail before the cluster stops accepting writes. This and `silent` are None if a node of
+            go-cluster has answered.
         silent: Voters that do not answer. The leader notices this earlier than gossip, so their `state` may still be alive.
         commits: Time from packing records to their commit. Only the leader measures it.
         syncs: Time of the synced transactions of the Raft log, on the disk of `answered_by`.
@@ -448,15 +447,14 @@ class ClusterStatus:
         tasks: The queue of each task, sorted by name.
         notices: Past events that leave nothing to wait for, such as the restart of a killed node. Each stays for 15 minutes.
             The progress of work in the background is a notice too.
-        cache: The cache. None if a node of an older version has answered.
+        cache: The cache. None if the status is incomplete.
         broadcasts: The nodes that have used broadcasts. Only the leader knows the others, a second late.
-        stores: The 100 largest stores, and then the sum of the rest as "(other stores)". None if a node of an older version has answered.
-        actors: All actors, sorted by name. None if a node of an older version has answered.
+        stores: The 100 largest stores, and then the sum of the rest as "(other stores)". None if the status is incomplete.
+        actors: All actors, sorted by name. None if the status is incomplete.
         last_checks: {node: when its regular check last found its files intact, in seconds since 1970}, for `answered_by` and the node
             that received the request. A node is missing until its first check has finished.
-        warning_records: One record for each of `warnings`, and then for each of `notices`. Empty if the node that received the request is
-            older than 0.9.0.
-        archive: None if the leader has no archive, or has not answered, or if a node of an older version has answered.
+        warning_records: One record for each of `warnings`, and then for each of `notices`.
+        archive: None if the leader has no archive, or has not answered.
         stale_for: None while `answered_by` has a leader and a quorum. Otherwise the figures of actors, tasks, jobs and stores are at
             least this many seconds old.
     """
@@ -498,19 +496,20 @@ class ClusterStatus:
 
 def warnings_of(status: ClusterStatus) -> list[StatusWarning]:
     """Return the warnings and the notices of a status."""
-    return received((*status.warnings, *status.notices), [Facts(*attrs.astuple(record)) for record in status.warning_records])
+    facts = (Facts(*attrs.astuple(record)) for record in status.warning_records)
+    return list(map(StatusWarning, (*status.warnings, *status.notices), facts))
 
 
 def with_warnings(status: ClusterStatus, warnings: Iterable[StatusWarning]) -> ClusterStatus:
     """Return the status with these warnings, as plain texts and records."""
-    given = [with_facts(warning) for warning in warnings if warning]
+    given = [warning for warning in warnings if warning]
     present = [warning for warning in given if warning.facts.severity != NOTICE]
     notices = [warning for warning in given if warning.facts.severity == NOTICE]
     records = tuple(WarningRecord(*warning.facts) for warning in (*present, *notices))
     return attrs.evolve(status, warnings=tuple(map(str, present)), notices=tuple(map(str, notices)), warning_records=records)
 
 
-NO_LEADER: Final = "no leader is known"  # the reason why a node without a leader is not ready
+NO_LEADER: Final = "no leader is known"  # A node without a leader gives this reason for not being ready.
 
 
 class Condition(NamedTuple):

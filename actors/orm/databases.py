@@ -31,30 +31,30 @@ LOG: Final = Log("coterie.functions")
 
 T = TypeVar("T")
 
-QUERY_THREADS: Final = "query_threads"  # a key of `settings.COTERIE`
+QUERY_THREADS: Final = "query_threads"  # This is a key of `settings.COTERIE`.
 DEFAULT_QUERY_THREADS: Final = 8
 
-_queued: Final[list[Future[None]]] = []  # the latest clean-up in asgiref's own thread
+_queued: Final[list[Future[None]]] = []  # This list holds the latest clean-up that was queued in asgiref's own thread.
 forks.reset_after_fork(_queued.clear)
 
-# Where Django keeps an object for each thread and alias, in a context variable. Its databases are in real thread-local storage.
+# In these places, Django keeps an object for each thread and alias in a context variable. Its databases are in real thread-local storage.
 _HANDLERS: Final = (
     ("django.core.cache", "caches"),
     ("django.tasks", "task_backends"),
     ("django_tasks", "task_backends"),
     ("django_tasks", "tasks"),
 )
-MAX_IDLE: Final = 64  # sets of backends that one thread keeps; an event loop needs one for each coroutine that runs at a time
+MAX_IDLE: Final = 64  # One thread keeps this many idle sets of backends. An event loop needs one set for each concurrent coroutine.
 
 
 class _Backends:
     """The backends that one call uses alone, and then leaves to its thread's next."""
 
-    _idle = threading.local()  # `sets` has those that no call uses
+    _idle = threading.local()  # The attribute `sets` holds the sets of backends that no call uses.
 
     def __init__(self) -> None:
         self._forks = forks.count
-        self._objects: dict[Any, tuple[object, dict[str, object]]] = {}  # {handler: (its storage, {alias: backend})}
+        self._objects: dict[Any, tuple[object, dict[str, object]]] = {}  # This maps each Django handler to (its storage, {alias: backend}).
 
     @classmethod
     def take(cls) -> _Backends | None:
@@ -65,10 +65,10 @@ class _Backends:
             backends: _Backends = vars(cls._idle)["sets"].pop()
         except LookupError:
             return cls()
-        if backends._forks != forks.count:  # the parent uses their connections
+        if backends._forks != forks.count:  # After a fork, the parent process still uses the connections of these backends.
             return cls()
         for handler, (storage, objects) in backends._objects.items():
-            if handler._connections is storage:  # `override_settings` replaces it
+            if handler._connections is storage:  # `override_settings` may have replaced the storage.
                 for alias, backend in objects.items():
                     handler[alias] = backend
         return backends
@@ -127,7 +127,7 @@ class CoroutineConnections:
         sync: Any = sys.modules.get("asgiref.sync")
         if self._is_left_to_asgiref:
             _tidy_thread_of_asgiref()
-        elif hasattr(sync, "ThreadSensitiveContext") and hasattr(sync, "SyncToAsync"):  # it may be old, or half imported
+        elif hasattr(sync, "ThreadSensitiveContext") and hasattr(sync, "SyncToAsync"):  # asgiref may be old, or only half imported.
             # Only new versions take the executor as an argument, and they then refuse the tasks that `on_start` leaves running.
             context = sync.ThreadSensitiveContext()
             sync.SyncToAsync.context_to_thread_executor[context] = self._executor
@@ -136,7 +136,7 @@ class CoroutineConnections:
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
         self._executor.end()
-        if kind is GeneratorExit:  # the garbage collector runs in another context, whose variables and backends are not ours
+        if kind is GeneratorExit:  # The garbage collector runs in another context, whose variables and backends are not ours.
             return
         if self._is_left_to_asgiref:
             _tidy_thread_of_asgiref()
@@ -162,8 +162,8 @@ def close_old_connections(everything: bool = False) -> None:
     """Close this thread's broken and old connections. Never raises."""
     for connection in _connections():
         with _logging_failure(connection):
-            connection.queries_log.clear()  # it grows with DEBUG
-            if connection.in_atomic_block:  # the application keeps a transaction open between calls
+            connection.queries_log.clear()  # With DEBUG on, the log of queries keeps growing.
+            if connection.in_atomic_block:  # The application keeps a transaction open between calls.
                 continue
             if everything:
                 connection.close()
@@ -182,7 +182,7 @@ async def queries_are_in_transaction() -> bool:
     sync: Any = sys.modules.get("asgiref.sync")
     if "django.db" not in sys.modules or not hasattr(sync, "ThreadSensitiveContext"):
         return False
-    if getattr(sync.AsyncToSync.executors, "current", None) is not None:  # a thread waits for this coroutine, and runs its queries
+    if getattr(sync.AsyncToSync.executors, "current", None) is not None:  # A thread waits for this coroutine, and runs its queries.
         return bool(await sync.sync_to_async(in_atomic_block)())
     # Any other thread may be busy, and the caller must not wait for it.
     context = sync.SyncToAsync.thread_sensitive_context.get(None)
@@ -229,11 +229,12 @@ def _warn_of_single_thread() -> None:
 
 @lru_cache
 def _is_sqlite(engine: str) -> bool:
-    if engine.startswith("django."):  # without importing a driver
+    if engine.startswith("django."):  # The name of a built-in engine is enough, which saves importing a driver.
         return engine.endswith((".sqlite3", ".spatialite"))
     try:
         return bool(import_module(f"{engine}.base").DatabaseWrapper.vendor == "sqlite")
-    except Exception:  # noqa: BLE001 - Django reports it at the first query
+    except Exception:  # noqa: BLE001
+        # Django reports the error at the first query.
         return False
 
 
@@ -245,7 +246,7 @@ def _tidy_thread_of_asgiref() -> None:
     executor = getattr(getattr(sys.modules.get("asgiref.sync"), "SyncToAsync", None), "single_thread_executor", None)
     if executor is None or "django.db" not in sys.modules or any(not (call.running() or call.done()) for call in _queued):
         return
-    with contextlib.suppress(RuntimeError):  # the interpreter is exiting
+    with contextlib.suppress(RuntimeError):  # The executor refuses work while the interpreter exits.
         _queued[:] = [executor.submit(close_old_connections)]
 
 
@@ -272,7 +273,7 @@ def _end_pooled_cursors(cursors: OpenCursors) -> None:
     """Close server-side cursors, which would keep using the pool's connection."""
     for connection in filter(_is_pooled, _connections()):
         for cursor in cursors.named(connection):
-            with contextlib.suppress(connection.Database.Error):  # the connection is broken, so the pool discards it
+            with contextlib.suppress(connection.Database.Error):  # An error means that the connection is broken, so the pool discards it.
                 cursor.close()
 
 
@@ -284,7 +285,8 @@ def _is_pooled(connection: Any) -> bool:
 def _logging_failure(connection: Any) -> Iterator[None]:
     try:
         yield
-    except Exception as error:  # noqa: BLE001 - the outcome of the application's call counts
+    except Exception as error:  # noqa: BLE001
+        # A failed clean-up must not replace the outcome of the application's call.
         LOG.warning("Django's connection %r was not closed: %r", connection.alias, error)
 
 
@@ -298,7 +300,7 @@ def _keep_open() -> Iterator[None]:
         yield
     finally:
         for connection, close_at in expiries.items():
-            connection.close_at = connection.close_at or close_at  # it may have connected anew
+            connection.close_at = connection.close_at or close_at  # A connection that was reopened keeps its new expiry.
 
 
 def _in_transaction() -> bool:
@@ -308,16 +310,17 @@ def _in_transaction() -> bool:
 def _close_query_thread() -> None:
     _drop_open_transactions()
     for connection in _connections():
-        if connection.autocommit and in_transaction(connection) and not connection.allow_thread_sharing:  # after a raw `BEGIN`
+        # A raw `BEGIN` can leave a transaction open despite autocommit.
+        if connection.autocommit and in_transaction(connection) and not connection.allow_thread_sharing:
             LOG.error("a call left a transaction open on the database %r, so its changes are rolled back", connection.alias)
-            with contextlib.suppress(Exception):  # it is broken
-                connection.connection.rollback()  # `close` leaves a SQLite database in memory as it is
+            with contextlib.suppress(Exception):  # The connection may be broken.
+                connection.connection.rollback()  # `close` alone would not roll back a SQLite database in memory.
     close_old_connections(everything=True)
 
 
 _THREADS: Final = QueryThreads(
     Upkeep(
-        limit=lambda: query_threads() or 1,  # a call may have begun before the settings were loaded
+        limit=lambda: query_threads() or 1,  # A call may have begun before the settings were loaded.
         on_delay=_warn_of_single_thread,
         tidy=close_old_connections,
         tidy_shared=_tidy_shared_thread,
@@ -337,11 +340,12 @@ def _drop_open_transactions() -> None:
     Later calls would write into them, succeed, and never be committed.
     """
     for connection in _connections():
-        if connection.in_atomic_block and not connection.allow_thread_sharing:  # a test may share its own connection
+        # A test may share its own connection, which must stay as it is.
+        if connection.in_atomic_block and not connection.allow_thread_sharing:
             LOG.error("a function left an atomic block open on the database %r, so its changes are rolled back", connection.alias)
-            del sys.modules["django.db"].connections[connection.alias]  # Django can't reopen a connection inside a block
-            with contextlib.suppress(Exception):  # it is broken
-                connection.connection.rollback()  # `close` leaves a SQLite database in memory as it is
+            del sys.modules["django.db"].connections[connection.alias]  # Django can't reopen a connection inside an atomic block.
+            with contextlib.suppress(Exception):  # The connection may be broken.
+                connection.connection.rollback()  # `close` alone would not roll back a SQLite database in memory.
             with contextlib.suppress(Exception):
                 connection.close()
 
@@ -350,7 +354,8 @@ def _close_caches() -> None:
     for cache in _opened("django.core.cache", "caches"):
         try:
             cache.close()
-        except Exception as error:  # noqa: BLE001 - the outcome of the application's call counts
+        except Exception as error:  # noqa: BLE001
+            # A failed clean-up must not replace the outcome of the application's call.
             LOG.warning("Django's cache %s was not closed: %r", type(cache).__name__, error)
 
 
@@ -371,7 +376,7 @@ def _opened(module: str, name: str) -> list[Any]:
     handler = _handler(module, name)
     if handler is None:
         return []
-    # Not `all(initialized_only=True)`, which Django 4.0 and earlier lack.
+    # Django 4.0 and earlier lack `all(initialized_only=True)`.
     return [handler[alias] for alias in handler if hasattr(handler._connections, alias)]
 
 

@@ -16,7 +16,7 @@ class OpenCursors:
     """The cursors of one call. Its function adds, and any thread may read."""
 
     def __init__(self) -> None:
-        self._entries: list[tuple[weakref.ref[Any], Any]] = []  # the driver's cursor, and Django's connection
+        self._entries: list[tuple[weakref.ref[Any], Any]] = []  # Each entry holds the driver's cursor and Django's connection.
 
     def add(self, cursor: Any, connection: Any) -> None:
         others = [(ref, owner) for ref, owner in self._entries if ref() is not cursor and _is_open(ref())]
@@ -38,7 +38,7 @@ class _Running(threading.local):
     cursors: OpenCursors | None = None
 
 
-RUNNING: Final = _Running()  # the cursors of the call whose function runs in this thread
+RUNNING: Final = _Running()  # This holds the cursors of the call whose function runs in this thread.
 
 
 def before_statement(wrapper: Any) -> None:
@@ -47,16 +47,17 @@ def before_statement(wrapper: Any) -> None:
         return
     cursor = wrapper.cursor
     has_lost_connection = getattr(cursor, "connection", None) not in (None, wrapper.db.connection)
-    if has_lost_connection and _is_open(cursor) and not getattr(cursor, "name", None):  # a named cursor lives in the server
-        if cursor in RUNNING.cursors:  # its session is gone, so the driver must refuse the statement
+    # A named cursor lives in the server, so it can't be reconnected.
+    if has_lost_connection and _is_open(cursor) and not getattr(cursor, "name", None):
+        if cursor in RUNNING.cursors:  # The cursor's session is gone, so the driver must refuse the statement.
             cursor.close()
             return
-        fresh = sys.modules["django.db"].connections[wrapper.db.alias].cursor()  # the call may have moved to another thread
+        fresh = sys.modules["django.db"].connections[wrapper.db.alias].cursor()  # The call may have moved to another thread.
         wrapper.cursor = fresh.cursor
         wrapper.db = fresh.db
     try:
         RUNNING.cursors.add(wrapper.cursor, wrapper.db)
-    except TypeError:  # the driver allows no weak reference
+    except TypeError:  # The driver's cursor allows no weak reference.
         RUNNING.cursors.add(wrapper, wrapper.db)
 
 

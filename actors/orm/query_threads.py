@@ -26,10 +26,12 @@ from coterie.actors.orm.query_watch import QueryWatch
 from coterie.actors.runtime.arguments import warn_once
 from coterie.actors.runtime.long_waits import LONG_WAITS, Notify
 
-IDLE_TIME: Final = 60.0  # seconds after which a thread without calls disconnects, and ends unless it is the first
-LONGEST_JAM: Final = 5.0  # seconds for which a waiting function may hold up others, beyond MAX_RESERVED
-LONG_DELAY: Final = 1.0  # seconds that a function may wait behind other calls before `Upkeep.on_delay`
-MAX_RESERVED: Final = 32  # threads beyond the limit whose functions wait, unless the limit is higher. Each may have a connection
+IDLE_TIME: Final = 60.0  # After this many seconds without calls, a thread disconnects. It also ends, unless it is the first thread.
+LONGEST_JAM: Final = 5.0  # Beyond MAX_RESERVED, a waiting function may hold up others for this many seconds.
+LONG_DELAY: Final = 1.0  # `Upkeep.on_delay` runs once a function has waited this many seconds behind other calls.
+# Waiting functions may reserve this many threads beyond the limit, or as many as the limit if that is higher. Each such thread may have a
+# connection.
+MAX_RESERVED: Final = 32
 
 
 class Upkeep(NamedTuple):
@@ -37,18 +39,18 @@ class Upkeep(NamedTuple):
 
     limit: Callable[[], int]
     on_delay: Callable[[], None]
-    tidy: Callable[[], None]  # before and after a call that has the thread to itself
-    tidy_shared: Callable[[set[Any]], None]  # before and after any other call. It gets the connections with open cursors
-    release: Callable[[set[Any]], None]  # after each function, with the same argument
-    end_cursors: Callable[[OpenCursors], None]  # before a call's cursors stop keeping their connections
-    keep_open: Callable[[], AbstractContextManager[object]]  # around a function, while other calls use the connections
+    tidy: Callable[[], None]  # This runs before and after a call that has the thread to itself.
+    tidy_shared: Callable[[set[Any]], None]  # This runs before and after any other call. It gets the connections with open cursors.
+    release: Callable[[set[Any]], None]  # This runs after each function. It gets the connections with open cursors.
+    end_cursors: Callable[[OpenCursors], None]  # This runs before a call's cursors stop keeping their connections.
+    keep_open: Callable[[], AbstractContextManager[object]]  # This context surrounds a function while other calls use the connections.
     in_transaction: Callable[[], bool]
     close: Callable[[], None]
 
 
 class _Job(NamedTuple):
     call: CallExecutor
-    function: Callable[[], object] | None  # None: the call has ended
+    function: Callable[[], object] | None  # None means that the call has ended.
     future: Future[Any]
     submitted_at: float = math.inf
 
@@ -61,10 +63,10 @@ class QueryThreads:
         self.reset()
 
     def reset(self) -> None:
-        self.lock = threading.RLock()  # the garbage collector may end a call anywhere
-        self.shared: list[_Thread] = []  # those that take further calls
-        self.waiting: weakref.WeakSet[CallExecutor] = weakref.WeakSet()  # the calls that have reserved a thread by a wait
-        self.first: _Thread | None = None  # calls that follow each other get this one, since objects may be tied to it
+        self.lock = threading.RLock()  # The lock is reentrant, because the garbage collector may end a call anywhere.
+        self.shared: list[_Thread] = []  # These threads accept further calls.
+        self.waiting: weakref.WeakSet[CallExecutor] = weakref.WeakSet()  # These calls have reserved a thread by waiting.
+        self.first: _Thread | None = None  # Calls that follow each other get this thread, since objects may be tied to it.
 
     def place(self, job: _Job) -> None:
         call = job.call
@@ -89,18 +91,19 @@ class CallExecutor(Executor):
 
     def __init__(self, threads: QueryThreads, kind: str) -> None:
         self._threads = threads
-        self.kind = kind  # equal for the calls of one task, topic function or method of an actor
+        self.kind = kind  # The calls of one task, topic function or actor method have the same kind.
         self.thread: _Thread | None = None
-        self.earlier: set[_Thread] = set()  # those that it had to leave. They keep its cursors open
+        self.earlier: set[_Thread] = set()  # The call had to leave these threads, which keep its cursors open.
         self.cursors = OpenCursors()
-        self.notify: Notify | None = None  # while one of its functions runs
-        self.in_transaction = False  # its latest function has left one open
+        self.notify: Notify | None = None  # This is set while one of the call's functions runs.
+        self.in_transaction = False  # This is true if the call's latest function has left a transaction open.
 
     def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
         job = _Job(self, partial(function, *args, **kwargs), Future(), time.monotonic())
         with self._threads.lock:
             self._threads.place(job)
-            is_delayed = self.thread is not None and self.thread.delays_others()  # its function may never return
+            # The delay is checked now, because the thread's current function may never return.
+            is_delayed = self.thread is not None and self.thread.delays_others()
         if is_delayed:
             self._threads.upkeep.on_delay()
         return job.future
@@ -119,15 +122,15 @@ class _Thread:
     def __init__(self, threads: QueryThreads) -> None:
         self._threads = threads
         self._upkeep = threads.upkeep
-        # Weak, since nothing reports the end of a task that has outlived its call.
+        # The set is weak, since nothing reports the end of a task that has outlived its call.
         self.calls: weakref.WeakSet[CallExecutor] = weakref.WeakSet()
-        self._users: weakref.WeakSet[CallExecutor] = weakref.WeakSet()  # the calls that may have a cursor here
+        self._users: weakref.WeakSet[CallExecutor] = weakref.WeakSet()  # These calls may have a cursor in this thread.
         self._jobs: deque[_Job] = deque()
-        self._owners: weakref.WeakSet[CallExecutor] = weakref.WeakSet()  # the call that has reserved it, if any
+        self._owners: weakref.WeakSet[CallExecutor] = weakref.WeakSet()  # This set holds the call that has reserved this thread, if any.
         self._watch = QueryWatch()
-        self.jammed_by: str | None = None  # a kind of call
+        self.jammed_by: str | None = None  # This is the kind of call that has jammed this thread, if any.
         self._running: _Job | None = None
-        self._unfinished = 0  # functions that wait or run
+        self._unfinished = 0  # This counts the functions that wait or run.
         self._arrived = threading.Condition(threads.lock)
         forks.own_thread("coterie/queries", self._serve).start()
 
@@ -164,7 +167,7 @@ class _Thread:
                 self._clean_up_after(job.call)
             else:
                 self._run(job, job.function)
-            del job  # an idle thread must not keep a call or its result alive
+            del job  # An idle thread must not keep a call or its result alive.
 
     def _next(self) -> _Job | None:
         """Wait for a job. Returns None once the connections are no longer needed."""
@@ -194,7 +197,8 @@ class _Thread:
             self._upkeep.close()
         with self._arrived:
             if call in self._owners and len(self._users) > 1 and self not in self._threads.shared:
-                self._threads.shared.append(self)  # it stays connected for their cursors, so it serves before a new thread
+                # The thread stays connected for the other calls' cursors, so it is preferred to a new thread.
+                self._threads.shared.append(self)
             self._owners.discard(call)
             self._threads.waiting.discard(call)
         if call in self._users:
@@ -218,11 +222,12 @@ class _Thread:
         if job.future.set_running_or_notify_cancel():
             try:
                 report = partial(job.future.set_result, self._call(job, function))
-            except BaseException as error:  # noqa: BLE001 - the coroutine gets it
+            except BaseException as error:  # noqa: BLE001
+                # The coroutine gets every error.
                 report = partial(job.future.set_exception, error)
         with self._arrived:
             self._unfinished -= 1
-        if report is not None:  # only now, so that the next call finds this thread free
+        if report is not None:  # The report comes last, so that the next call finds this thread free.
             report()
 
     def _call(self, job: _Job, function: Callable[[], object]) -> object:
@@ -248,7 +253,7 @@ class _Thread:
             if had_cursors - call.cursors.connections():
                 self._release_earlier(call)
             call.in_transaction = self._upkeep.in_transaction()
-            if call.in_transaction:  # its rollback would undo the writes of other calls
+            if call.in_transaction:  # A rollback of the transaction would undo the writes of other calls.
                 self._reserve(call)
             if has_delayed:
                 self._upkeep.on_delay()
@@ -257,7 +262,8 @@ class _Thread:
         """Let the threads that a call has left give back what its cursors no longer need."""
         with self._arrived:
             for thread in call.earlier:
-                thread.add(_Job(CallExecutor(self._threads, call.kind), None, Future()))  # a call without functions only releases
+                # A call without functions only makes the thread release its connections.
+                thread.add(_Job(CallExecutor(self._threads, call.kind), None, Future()))
 
     def _make_way(self, job: _Job, began: float) -> bool:
         """Let the calls behind a waiting function go on, since one may be its callee.
@@ -265,7 +271,8 @@ class _Thread:
         Any thread may call this. Returns True if it must try again later.
         """
         call = job.call
-        if self._running is job:  # outside our lock, which the garbage collector may take inside that of the turns
+        # This runs outside our lock, which the garbage collector may take while it holds the lock of the write turns.
+        if self._running is job:
             self._watch.before_wait()
         with self._arrived:
             if self._running is not job:
@@ -311,6 +318,6 @@ class _Thread:
         self._unfinished -= 1
         try:
             self._threads.place(job)
-        except RuntimeError as error:  # the system refuses a thread
+        except RuntimeError as error:  # The system refuses to start a thread.
             if job.future.set_running_or_notify_cancel():
                 job.future.set_exception(error)

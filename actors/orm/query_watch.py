@@ -16,9 +16,9 @@ from coterie.actors.host_process import forks
 from coterie.actors.orm import open_cursors
 from coterie.actors.runtime.arguments import warn_once
 
-LONGEST_TURN: Final = 5.0  # seconds after a write. The holder may be waiting for the next writer
-_IN_STATEMENT: Final = 1  # a status of libpq
-_IN_TRANSACTION: Final = (2, 3)  # likewise: open, and failed
+LONGEST_TURN: Final = 5.0  # A turn lasts at most this many seconds after a write, since its holder may be waiting for the next writer.
+_IN_STATEMENT: Final = 1  # libpq reports this status while a statement runs.
+_IN_TRANSACTION: Final = (2, 3)  # libpq reports these statuses for an open and for a failed transaction.
 _READS: Final = re.compile(r"[\s(]*SELECT\b", re.IGNORECASE)
 
 
@@ -81,7 +81,7 @@ def _driver_in_transaction(connection: Any) -> bool:
     if (status := _status(connection)) is not None:
         return status in _IN_TRANSACTION
     if connection.vendor == "sqlite":
-        with contextlib.suppress(connection.Database.Error):  # it is closed
+        with contextlib.suppress(connection.Database.Error):  # The connection may be closed.
             return bool(getattr(connection.connection, "in_transaction", False))
     return not connection.autocommit
 
@@ -95,7 +95,7 @@ class QueryWatch:
 
     def __init__(self) -> None:
         self._thread: threading.Thread | None = None
-        self._written: Any = None  # the connection of the latest write to SQLite
+        self._written: Any = None  # This is the connection of the latest write to SQLite.
 
     def begin(self) -> None:
         """Call this in the thread, before each function."""
@@ -103,7 +103,7 @@ class QueryWatch:
             from django.db.backends.signals import connection_created
 
             self._thread = threading.current_thread()
-            connection_created.connect(self._attach)  # Django holds it weakly
+            connection_created.connect(self._attach)  # Django holds the receiver weakly.
 
     def end_turn(self) -> None:
         """Let other threads write, since the function has ended."""
@@ -120,14 +120,15 @@ class QueryWatch:
         open_cursors.watch_new_cursors(connection)
         if self._execute in connection.execute_wrappers:
             return
-        connection.execute_wrappers.insert(0, self._execute)  # the application's `with` block removes the last one
+        # Our wrapper goes first, because the application's `with` block removes the last wrapper.
+        connection.execute_wrappers.insert(0, self._execute)
         if connection.vendor == "sqlite":
-            connection.features.can_use_chunked_reads = False  # a half-read result would lock out all other writers
+            connection.features.can_use_chunked_reads = False  # A half-read result would lock out all other writers.
 
     def _execute(self, execute: Callable[..., object], sql: object, params: object, many: bool, context: dict[str, Any]) -> object:
         connection = context["connection"]
-        if threading.current_thread() is not self._thread:  # the cursor's call has moved
-            if in_transaction(connection):  # the rollback of another call would undo this statement
+        if threading.current_thread() is not self._thread:  # The cursor's call has moved to another thread.
+            if in_transaction(connection):  # The rollback of another call would undo this statement.
                 connection.validate_thread_sharing()
             open_cursors.before_statement(context["cursor"])
             return execute(sql, params, many, context)

@@ -12,14 +12,14 @@ from typing import Any, Final
 class Transactions:
     """The link to the application's database. `coterie.django` sets it."""
 
-    # It gets the `on_commit` of a task, which is None if the task leaves it to the project. It returns None if the task need not wait.
+    # `begin` gets the `on_commit` of a task, which is None if the task leaves it to the project. It returns None if the task need not wait.
     # Otherwise it returns a function, which gets the task with a hold for the transaction, and must `release` it at the commit.
     begin: Callable[[bool | None], Callable[[Any], object] | None] | None = None
-    # It gets `on_commit` and a function. For a coroutine, it calls the function where `begin` sees the transaction.
+    # `in_thread` gets `on_commit` and a function. For a coroutine, it calls the function where `begin` sees the transaction.
     in_thread: Callable[[bool | None, Callable[[], Any]], Awaitable[Any]] | None = None
-    # Returns whether the caller is inside a transaction, apart from that of a test.
+    # `is_open` returns whether the caller is inside a transaction, apart from that of a test.
     is_open: Callable[[], bool] | None = None
-    # Gives a tell to the caller's transaction, which must `release` it at the commit. Returns False without one.
+    # `hold` gives a tell to the caller's transaction, which must `release` it at the commit. It returns False without a transaction.
     hold: Callable[[Any], bool] | None = None
 
 

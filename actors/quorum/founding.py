@@ -56,7 +56,7 @@ class FirstNode:
         founder, promises: The values that an earlier `Founding` has stored.
     """
 
-    expect = 1  # published in gossip, so that only one of several nodes with `bootstrap` forms a cluster
+    expect = 1  # Gossip publishes this value, so that only one of several nodes with `bootstrap` forms a cluster.
 
     def __init__(self, me: str, address: str, founder: str, promises: int) -> None:
         self._me, self._address = me, address
@@ -189,7 +189,7 @@ def gave_up(promise: str, alive: Mapping[str, Member]) -> bool:
     if founder is None:
         return False
     directory, numbered, number = proposal.rpartition(".")
-    if not numbered:  # the founder's version has no numbers
+    if not numbered:  # A stored promise of an earlier release has no number.
         return founder.meta.get(META_FOUNDER, "") != promise
     # If its data directory has changed, the founder doesn't know whether it has formed the cluster, so it can't give up.
     same = founder.meta.get(META_DIRECTORY, "").startswith(directory)

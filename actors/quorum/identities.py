@@ -28,7 +28,7 @@ from coterie.transport.background import Background
 from coterie.transport.errors import AddressError
 
 FORMAT = 1
-CLOSE_PATIENCE = 1.0  # seconds to wait for the last write
+CLOSE_PATIENCE = 1.0  # Closing waits this many seconds for the last write.
 DAMAGED_FILE_REMEDY = (
     "If this node has a Raft log, move the file away, and the node writes a new one. Otherwise start it with a new data_dir"
 )
@@ -50,7 +50,7 @@ class Identities:
 
     def __init__(self, me: str, known: Mapping[str, str], follows: Callable[[str], bool] = lambda address: True) -> None:
         self._me, self._follows = me, follows
-        self._addresses: dict[str, str] = {}  # {server: Raft address} in the last configuration
+        self._addresses: dict[str, str] = {}  # This maps each server of the last configuration to its Raft address.
         self.known = dict(known)
         self.elsewhere: dict[str, str] = {}
         self.warnings: list[str] = []
@@ -65,7 +65,7 @@ class Identities:
             self._addresses = addresses
         self.elsewhere, self.warnings = {}, []
         for member in members:
-            repairs = META_DAMAGED in member.meta and META_RAFT not in member.meta  # it runs only gossip
+            repairs = META_DAMAGED in member.meta and META_RAFT not in member.meta  # A member that repairs its files runs only gossip.
             if member.id in addresses and member.state in LIVE and not repairs:
                 self._compare(member, addresses[member.id])
 
@@ -255,7 +255,7 @@ class QuorumFile:
 
     def _write(self, **changes: Any) -> None:
         """Write the current content with `changes`, which take effect once on the disk."""
-        with self._writing:  # read the content under the lock, so that a write that had to wait does not undo a later one
+        with self._writing:  # The content is read under the lock, so that a write that had to wait does not undo a later one.
             if self._path is not None:
                 text = json.dumps({"format": FORMAT, **attrs.asdict(self.now), **changes}, ensure_ascii=False, indent=1)
                 try:
@@ -272,7 +272,7 @@ def read_quorum_file(path: Path) -> QuorumState:
         document = json.loads(path.read_bytes())
         if document["format"] != FORMAT:
             raise ValueError(f"format {document['format']} is unknown, this version reads {FORMAT}")
-        document = {"promises": 0, "returns_to": "", "saw": "", **document}  # files of earlier versions lack these fields
+        document = {"promises": 0, "returns_to": "", "saw": "", **document}  # Files of earlier versions lack these fields.
         return QuorumState(**{field.name: document[field.name] for field in attrs.fields(QuorumState)})
     except FileNotFoundError:
         return QuorumState()

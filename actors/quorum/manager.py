@@ -56,19 +56,21 @@ from coterie.actors.raft.messages import (
 )
 from coterie.actors.runtime import LightFuture, Ref, WhenDone
 from coterie.proto import warning_kinds
+from coterie.proto.formats import OLDEST_PEER
 from coterie.proto.status_warnings import NO_WARNING, StatusWarning
 
-SMALL_LAG: Final = 64  # entries that a server may always lack and still count as caught up
-STEADY: Final = 2.0  # seconds for which a learner must have kept up
-ANSWERS: Final = 1.0  # a server counts as answering if its last answer is less than this many seconds old
-RETRY: Final = (1.0, 60.0)  # seconds before a refused change is tried again: the first pause, and the longest one
-CHECK_EVERY: Final = 0.5  # seconds between regular checks
-CHANGE_TIMEOUT: Final = 10.0  # seconds for one change of the quorum
-STATUS_TIMEOUT: Final = 2.0  # seconds to wait for the status of another node
-LEADERLESS: Final = 3.0  # seconds without a leader in Raft after which this node asks the leader in gossip whether it was removed
-LONG_WAIT: Final = 15.0  # seconds for which a replica waits for the same thing before it logs a warning
-ARCHIVE_WAIT: Final = 3.0  # The same for a node that only its archive keeps from founding a cluster.
-TWO_CLUSTERS: Final = "two clusters"  # the subject of the warning about a second cluster
+SMALL_LAG: Final = 64  # A server may always lack this many entries and still count as caught up.
+STEADY: Final = 2.0  # A learner must have kept up for this many seconds before its promotion.
+ANSWERS: Final = 1.0  # A server counts as answering if its last answer is less than this many seconds old.
+RETRY: Final = (1.0, 60.0)  # These are the first and the longest pause, in seconds, before a refused change is retried.
+CHECK_EVERY: Final = 0.5  # Regular checks are this many seconds apart.
+CHANGE_TIMEOUT: Final = 10.0  # One change of the quorum may take this many seconds.
+STATUS_TIMEOUT: Final = 2.0  # The node waits this many seconds for the status of another node.
+# After this many seconds without a Raft leader, this node asks the leader known from gossip whether it was removed.
+LEADERLESS: Final = 3.0
+LONG_WAIT: Final = 15.0  # A replica logs a warning once it has waited this many seconds for the same thing.
+ARCHIVE_WAIT: Final = 3.0  # A node logs a warning after this many seconds if only its archive keeps it from founding a cluster.
+TWO_CLUSTERS: Final = "two clusters"  # The warning about a second cluster has this subject.
 
 
 @attrs.define(frozen=True)
@@ -111,15 +113,17 @@ class QuorumPolicy:
 
     def __init__(self, config: Config) -> None:
         self._config, self._me = config, config.node_id
-        self._removed: dict[str, str] = {}  # {server that an operator removed: the token with which it had asked for a place}
+        # This maps each server that an operator removed to the token with which it had asked for a place.
+        self._removed: dict[str, str] = {}
         self.begin()
 
     def begin(self) -> None:
-        self._steady: dict[str, float] = {}  # {learner: when it caught up}
-        self._absent: dict[str, float] = {}  # {server: when gossip lost it}
-        self._current: set[str] = set()  # the servers that answer and keep up
-        self._last_index: float = math.inf  # the end of the log at the previous check
-        self._refused: dict[QuorumStep, tuple[float, float]] = {}  # {refused change: (time of the next attempt, pause before it)}
+        self._steady: dict[str, float] = {}  # This maps each learner to the time when it caught up.
+        self._absent: dict[str, float] = {}  # This maps a server to the time when gossip lost it.
+        self._current: set[str] = set()  # These servers answer and keep up.
+        self._last_index: float = math.inf  # The log ended at this index at the previous check.
+        # This maps a refused change to (the time of the next attempt, the pause before it).
+        self._refused: dict[QuorumStep, tuple[float, float]] = {}
         self.conflicts: dict[str, str] = {}
 
     def removed_by_operator(self, server: str, members: Iterable[Member]) -> None:
@@ -267,9 +271,6 @@ class QuorumComponents(Protocol):
     raft: Ref[RaftMessage]
     client: NodeClient
 
-    def reads_log(self, node: str) -> bool:
-        """Return False if `node` has reported that it cannot read all of the log."""
-
     def founding_obstacle(self) -> str:
         """Return why the archive keeps this node from founding a cluster, or ""."""
 
@@ -303,18 +304,18 @@ class QuorumManager:
         self._identities = Identities(config.node_id, self._file.now.directories, may_follow(config))
         self._policy = QuorumPolicy(config)
         self._founding = self._choose_founding()
-        self._group = ""  # the value of META_GROUP
-        self._warn_at = math.inf  # when to log the note about the founding as a warning
+        self._group = ""  # This node announces this value as META_GROUP.
+        self._warn_at = math.inf  # At this time, the note about the founding is logged as a warning.
         self._newcomer = self._new_newcomer(returns=bool(self._file.now.cluster))
         self._need = Need.NONE
         self._token = secrets.token_hex(4) if config.auto_join else ""
-        self._elsewhere: dict[str, str] = {}  # {server: Raft address}, as last sent to Raft
+        self._elsewhere: dict[str, str] = {}  # This maps servers to their Raft addresses, as last sent to Raft.
         self._strangers: dict[str, str] = {}
         self._was_server = False
-        self._removed = False  # whether this node was removed from the quorum since it started; if so, it does not ask for a place
+        self._removed = False  # This is true if this node was removed from the quorum since it started. It then does not ask for a place.
         self._leads_in: int | None = None
-        self._ask_leader_at: float | None = None  # when to ask the leader in gossip whether this node was removed
-        self._busy = False  # whether this object waits for an answer
+        self._ask_leader_at: float | None = None  # At this time, this node asks the leader known from gossip whether it was removed.
+        self._busy = False  # This is true while the manager waits for an answer.
         self._next: float | None = None
 
     def _choose_founding(self) -> Founding | FirstNode | ReplicaFounding | None:
@@ -366,7 +367,7 @@ class QuorumManager:
 
     def _cluster(self) -> str:
         raft = self._observed.raft
-        started = raft != RaftView()  # until the first view arrives, this node may have a log
+        started = raft != RaftView()  # Until the first view arrives, this node may have a log.
         if started and not _has_state(raft):
             return NO_CLUSTER
         return self._file.now.cluster or SOME_CLUSTER
@@ -401,7 +402,7 @@ class QuorumManager:
             self._observed.removed = False
         self._schedule(now)
         if self._founding is not None:
-            self._next = now  # the formation of the cluster may have waited for this change
+            self._next = now  # The formation of the cluster may have waited for this change.
 
     def _learn_cluster(self) -> None:
         """Learn the cluster's id from the leader.
@@ -507,8 +508,8 @@ class QuorumManager:
                 self._log.warning("could not change the quorum (%s %s): %s", step.kind, step.id, asked.error)
             self._policy.done(step, asked.error is not None, now)
 
-        if step.kind in ("learn", "promote") and not self._components.reads_log(step.id):
-            self._log.warning("%s can't join the quorum: its version of coterie can't read the log; upgrade it", step.id)
+        if step.kind in ("learn", "promote") and step.id in self._observed.topology.lacking(OLDEST_PEER):
+            self._log.warning("%s can't join the quorum, because its version of coterie is too old; see `coterie status`", step.id)
             self._policy.done(step, True, now)
             return
         self._requested(step.id, f"the leader itself: {step.why}")
@@ -551,7 +552,8 @@ class QuorumManager:
             report_founding(self._config, self._log)
             self._components.raft.send(Bootstrap(decision.servers))
         if self.meta() != before or (is_news and self._config.archive):
-            self._changed()  # publishes the promise in gossip, where the other nodes wait for it, and the note in errors
+            # This call publishes the promise in gossip, where the other nodes wait for it. It also updates the note in errors.
+            self._changed()
 
     def _is_second_cluster(self, raft: RaftView) -> bool:
         """Return whether this node formed a cluster alone while gossip shows another.

@@ -16,9 +16,9 @@ from coterie.actors.quorum.topology import META_WANTS
 from coterie.actors.raft.log import quorum
 from coterie.actors.raft.messages import RaftView
 
-DETECTION: Final = 5.0  # seconds in which gossip suspects a voter that died before this node started
-REPLACE_PATIENCE: Final = 60.0  # seconds for which a node waits for the removal of a dead voter, if one more voter may fail
-TOLERANT: Final = 3  # the smallest number of voters that survives a failure
+DETECTION: Final = 5.0  # Within this many seconds, gossip suspects a voter that died before this node started.
+REPLACE_PATIENCE: Final = 60.0  # A node waits this many seconds for the removal of a dead voter, if one more voter may fail.
+TOLERANT: Final = 3  # This is the smallest number of voters that survives a failure.
 
 
 class Need(IntEnum):
@@ -27,9 +27,9 @@ class Need(IntEnum):
     Each rise makes that node a `Newcomer` again.
     """
 
-    NONE = 0  # It is no learner.
+    NONE = 0  # The node is not a learner.
     SPARE = 1  # A former voter gets here if it was removed while it was paused or cut off.
-    URGENT = 2  # The quorum survives no failure without it. A voter that was removed just now may not know that, and still be ready.
+    URGENT = 2  # The quorum survives no failure without this node. A voter that was removed just now may not know that, and still be ready.
 
     @classmethod
     def of(cls, me: str, raft: RaftView) -> Need:
@@ -51,9 +51,9 @@ class Newcomer:
 
     def __init__(self, me: str, min_voters: int, max_voters: int, returns: bool = False, was_spare: bool = False) -> None:
         self._me, self._min_voters, self._max_voters, self._returns = me, min_voters, max_voters, returns
-        self._added = -math.inf if was_spare else math.inf  # when this node first saw itself in the quorum
+        self._added = -math.inf if was_spare else math.inf  # This node first saw itself in the quorum at this time.
         self._voters: set[str] = set()
-        self._index = 0  # the end of the log when this node first saw `_voters`
+        self._index = 0  # The log ended at this index when this node first saw `_voters`.
         self.waits_for = "this node waits until the leader adds it to the quorum"
 
     def update(self, raft: RaftView, members: Iterable[Member], now: float) -> None:
@@ -65,7 +65,7 @@ class Newcomer:
         if voters != self._voters:
             self._voters, self._index = voters, raft.last_index
         self._returns = self._returns and self._me in voters
-        self._index = min(self._index, raft.last_index)  # a new leader may have truncated the log
+        self._index = min(self._index, raft.last_index)  # A new leader may have truncated the log.
         # An old log may have an outdated configuration, and an election can undo one that is not committed.
         known = raft.catch_up_to and raft.commit_index >= max(raft.catch_up_to, self._index)
         obstacle = "" if self._returns else self._obstacle(raft, members, now - self._added)

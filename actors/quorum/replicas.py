@@ -30,7 +30,7 @@ from coterie.actors.quorum.topology import (
     is_foreign,
 )
 
-SHOWN: Final = 3  # names in a note
+SHOWN: Final = 3  # A note shows at most this many names.
 START_OVER: Final = "stop all replicas, move their data directories away, and start them again"
 
 
@@ -50,8 +50,8 @@ class ReplicaFounding:
     def __init__(self, me: str, address: str, directory: str, expect: int, founder: str = "", promises: int = 0, saw: str = "") -> None:
         self._me, self._address, self._directory, self.expect = me, address, directory, expect
         self._founder, self._promises, self._saw = founder, promises, saw
-        self._proposed_to = ""  # the digest of the group to which this node's proposal applies; a restart ends the proposal
-        self._failed: dict[str, float] = {}  # {member: when this node first saw it failed}
+        self._proposed_to = ""  # This is the digest of the group to which this node's proposal applies. A restart ends the proposal.
+        self._failed: dict[str, float] = {}  # This maps a member to the time when this node first saw it as failed.
 
     def decide(self, membership: MembershipView, now: float) -> Decision:
         """Decide for a node without a Raft log. `now` is in monotonic seconds."""

@@ -24,32 +24,34 @@ META_MGMT = "mgmt"
 META_GRPC = "grpc"
 META_HTTP = "http"
 META_RAFT = "raft"
-META_READS = "reads"  # the newest format of the log that this member reads; missing up to version 0.1.0
-META_CACHE = "cache"  # this member has the cache and broadcasts. META_READS doesn't tell, because they need no log
-META_LEADS = "leads"  # the term in which this member leads; missing if it does not lead
-META_UNFIT = "unfit"  # the fault of its host that keeps this member from serving
-META_DAMAGED = "damaged"  # this member has damaged files, even if it still serves
-META_PACE = "pace"  # the `Pace` of this member's disk, unless it is fast
-META_STOPPING = "stopping"  # this member has begun a clean stop; missing up to version 0.8.0
-META_DIRECTORY = "dir"  # the id of the data directory
-META_CLUSTER = "cluster"  # the cluster of this member's log: NO_CLUSTER, SOME_CLUSTER, or an id
-META_WANTS = "wants"  # this member wants to join the quorum; the value is a random token that it chooses when it starts
-META_EXPECT = "expect"  # the number of nodes that this member needs to form a cluster
-META_FOUNDER = "founder"  # the node that this member allows to form the cluster
-META_PROMISES = "promises"  # number of times that META_FOUNDER of this member has changed
-META_GROUP = "group"  # with `hosts`: a digest of the nodes with which this member would found a cluster, "" if it is not sure
-META_SAW = "saw"  # with `hosts`: a cluster that this member knows of, although it has no log
-META_CUT_OFF = "cut_off"  # the term whose leader this member can't reach over gRPC
-META_ARCHIVE = "archive"  # a digest of the setting `archive`; missing without one
+META_READS = "reads"  # The value is the newest format of the log that this member reads.
+META_CACHE = "cache"  # Every member announces this, or a node of the oldest supported release would turn its cache off.
+META_LEADS = "leads"  # The value is the term in which this member leads. The key is missing if it does not lead.
+META_UNFIT = "unfit"  # The value names the fault of the host that keeps this member from serving.
+META_DAMAGED = "damaged"  # The key means that this member has damaged files, even if it still serves.
+META_PACE = "pace"  # The value is the `Pace` of this member's disk. The key is missing if the disk is fast.
+META_STOPPING = "stopping"  # The key means that this member has begun a clean stop.
+META_DIRECTORY = "dir"  # The value is the id of the data directory.
+META_CLUSTER = "cluster"  # The value is the cluster of this member's log: NO_CLUSTER, SOME_CLUSTER, or an id.
+META_WANTS = "wants"  # The key means that this member wants to join the quorum. The value is a random token from the member's start.
+META_EXPECT = "expect"  # The value is the number of nodes that this member needs to form a cluster.
+META_FOUNDER = "founder"  # The value names the node that this member allows to form the cluster.
+META_PROMISES = "promises"  # The value counts how often this member's META_FOUNDER has changed.
+# With `hosts`, the value is a digest of the nodes with which this member would found a cluster, or "" if it is not sure.
+META_GROUP = "group"
+META_SAW = "saw"  # With `hosts`, the value is a cluster that this member knows of, although it has no log.
+META_CUT_OFF = "cut_off"  # The value is the term whose leader this member can't reach over gRPC.
+META_ARCHIVE = "archive"  # The value is a digest of the setting `archive`. The key is missing without an archive.
 NO_CLUSTER = "new"
 SOME_CLUSTER = "?"
-# Metadata that the roster does not contain.
+# The roster does not contain these keys of the metadata.
 TRANSIENT = frozenset(
     {META_UNFIT, META_READS, META_LEADS, META_DIRECTORY, META_CLUSTER, META_WANTS, META_EXPECT, META_FOUNDER, META_PROMISES, META_CUT_OFF}
     | {META_GROUP, META_SAW, META_CACHE, META_DAMAGED, META_PACE, META_STOPPING, META_ARCHIVE}
 )
 LIVE = ("alive", "suspect")
-DETECTION = 4  # heartbeat timeouts: one until a leader steps down, two until its followers forget it, and a margin
+# Detection takes this many heartbeat timeouts: one until a leader steps down, two until its followers forget it, and a margin.
+DETECTION = 4
 
 
 def topology(
@@ -112,7 +114,6 @@ def topology(
         fast=frozenset(name for name, meta in live.items() if META_GRPC in meta and meta.keys().isdisjoint((META_PACE, META_UNFIT))),
         foreign=frozenset(name for name, meta in live.items() if is_foreign(meta)),
         reads={m.id: form for m in others if (form := _older_format(m.meta)) is not None},
-        without_cache=frozenset(m.id for m in others if META_GRPC in m.meta and META_CACHE not in m.meta),
         voters=tuple(_voter(server, membership) for server in raft.servers if server.suffrage == "voter"),
         makes={m.id: META_GRPC in m.meta for m in membership.members if m.state != "left" and (META_GRPC in m.meta or is_foreign(m.meta))},
         servers=frozenset(servers),
@@ -224,7 +225,7 @@ def own_meta(addresses: Mapping[str, str], leads_in: int | None) -> dict[str, st
     """
     meta = {META_MGMT: addresses["mgmt"], META_GRPC: addresses["grpc"], META_RAFT: addresses["raft"]}
     meta |= {META_READS: str(NEWEST_FORMAT), META_CACHE: "1"}
-    if addresses["http"] != addresses["mgmt"]:  # the management address serves gRPC
+    if addresses["http"] != addresses["mgmt"]:  # The management address serves gRPC, so HTTP needs its own entry.
         meta[META_HTTP] = addresses["http"]
     if leads_in is not None:
         meta[META_LEADS] = str(leads_in)

@@ -74,11 +74,12 @@ from coterie.transport.tls import Tls
 # The upkeep measures the free disk space after so many seconds, or bytes of new entries.
 MEASURE_PAUSE: Final = 0.05
 MEASURE_BYTES: Final = 64 << 10
-UPKEEP_PAUSE: Final = 0.01  # the longest time, in seconds, for which waiting callers can delay the upkeep
-ROOM_PAUSE: Final = 0.1  # the most seconds between two attempts to write to a full disk
-STANDSTILL: Final = 0.1  # during a write that takes more seconds, this server could not read answers, so it does not count them as missing
-SMALL: Final = 4 << 10  # bytes; smaller messages may be handled in the thread that sends them, because that takes little time
-_POLL: Final = 0.05  # seconds between two attempts to continue a quorum change
+UPKEEP_PAUSE: Final = 0.01  # Waiting callers can delay the upkeep by at most this many seconds.
+ROOM_PAUSE: Final = 0.1  # At most this many seconds pass between two attempts to write to a full disk.
+# During a write of more than this many seconds, this server could not read answers, so it does not count them as missing.
+STANDSTILL: Final = 0.1
+SMALL: Final = 4 << 10  # A message below this many bytes may be handled in the thread that sends it, because that takes little time.
+_POLL: Final = 0.05  # Attempts to continue a quorum change are this many seconds apart.
 
 
 class NewcomerIdentified(NamedTuple):
@@ -147,18 +148,19 @@ class RaftActor(Actor[_Message]):
         self._applied, self._bootstrap, self._observe = applied, bootstrap, observe
         self._on_stored = on_stored
         self._room, self._measure_at = room, 0.0
-        self._unmeasured = 0  # bytes
+        self._unmeasured = 0  # This counts the bytes of new entries since the free disk space was last measured.
         self._spent, self._overflow = spent, overflow
         self._remedy = remedy
-        self._refuses = ""  # why this server refuses publishes and commands, "" if it accepts them
+        self._refuses = ""  # This text says why this server refuses publishes and commands. It is "" while the server accepts them.
         self._sink = Sink(keep=wait_for_sink)
         self._random = random.Random(seed)
         self._proposals: list[tuple[bytes, Any, bool, bytes | None]] = []
         self._counts: dict[str, int] = {"elections": 0, "leaderships": 0, "take-overs": 0, "proposals refused": 0}
-        self._observed: tuple[object, ...] = ()  # the latest result of `_observable` for which `observe` was called
-        self._upkeep_at: float | None = None  # when the next upkeep is due; None: after the next messages for which no caller waits
+        self._observed: tuple[object, ...] = ()  # This is the latest result of `_observable` for which `observe` was called.
+        # The next upkeep is due at this time. With None, it follows the next messages for which no caller waits.
+        self._upkeep_at: float | None = None
         self._leadership = Leadership(0)
-        self._begun: Ready | None = None  # returned by `_begin`, not completed yet
+        self._begun: Ready | None = None  # `_begin` has returned this `Ready`, which is not completed yet.
         self._server: RaftServer | None = None
         self._links: Links | None = None
         self._snapshots = SnapshotManager(
@@ -339,7 +341,7 @@ class RaftActor(Actor[_Message]):
 
     def on_wake(self, now: float) -> None:
         if self._upkeep_at is not None and now < self._upkeep_at and (self._proposals or self.core.commit < self.core.last_index):
-            self.wake_at(self._upkeep_at)  # callers are waiting, and the requests with their entries replace heartbeats
+            self.wake_at(self._upkeep_at)  # Callers are waiting, and the requests with their entries replace heartbeats.
             return
         self.core.tick(now)
         self._upkeep_at = now
@@ -366,11 +368,11 @@ class RaftActor(Actor[_Message]):
             self._upkeep_at = now + UPKEEP_PAUSE
         if self._upkeep_at is None or self._upkeep_at <= now:
             if urgent and self.core.serving and not self.in_own_thread:
-                self.finish_later()  # this thread has just answered callers, which wait for the interpreter
+                self.finish_later()  # This thread has just answered callers, which now wait for the interpreter lock.
             else:
                 self._upkeep()
         elif urgent and self.core.role is RaftRole.FOLLOWER:
-            self.wake_at(self.core.deadline())  # its upkeep waits for the leader's next request, or for the next election
+            self.wake_at(self.core.deadline())  # A follower's upkeep waits for the leader's next request, or for the next election.
         elif urgent:
             # The next entries tell the followers what is committed. If no entries follow, a heartbeat does so after a pause.
             self.wake_at(now + self.core.commit_pause if self.core.followers and self.core.serving else self._upkeep_at)
@@ -462,7 +464,7 @@ class RaftActor(Actor[_Message]):
         if ready is None:
             return None
         if self._leadership.until and self.core.may_be_succeeded:
-            self._leadership.set_until(0.0)  # must happen before we send the message that lets another server campaign
+            self._leadership.set_until(0.0)  # The lease must end before we send the message that lets another server campaign.
         if ready.committed and _applies_at_once(ready):
             self._pass_on(ready)
         for send in ready.before:
@@ -577,10 +579,11 @@ class RaftActor(Actor[_Message]):
                     f"{event.seen[1]} of term {event.seen[0]}: this node formed a second cluster, or its data directory is an older copy"
                 )
             elif isinstance(event, core_events.DoubtSettled):
-                self._write(self._raft_log.settle)  # everything up to this Ready is already stored
+                self._write(self._raft_log.settle)  # Everything up to this `Ready` is already stored.
                 self.log.info("has caught up with all entries that it may have lost, up to entry %d, and votes from now on", event.index)
         for peer in self._links.reconcile(self.core.peers()):
-            self.core.disconnected(peer, time.monotonic())  # messages from a closed connection are ignored, so it cannot report this itself
+            # Messages from a closed connection are ignored, so the connection cannot report its own end.
+            self.core.disconnected(peer, time.monotonic())
         self._changes.settle_transfers(events)
         self._tell(events)
 
@@ -648,7 +651,8 @@ class Sink:
     def __init__(self, keep: bool) -> None:
         self._ref: Ref[StateMachineMessage] | None = None
         self._kept: list[Any] | None = [] if keep else None
-        self._appended: list[tuple[Any, int]] = []  # (context, index) of proposals whose sender waits until this server has stored them
+        # Each item is the (context, index) of a proposal whose sender waits until this server has stored it.
+        self._appended: list[tuple[Any, int]] = []
 
     def attach(self, ref: Ref[StateMachineMessage]) -> None:
         self._ref = ref

@@ -20,9 +20,9 @@ from coterie.actors.raft.ready import TransferFailed
 from coterie.actors.runtime import LightFuture
 from coterie.proto.raft_messages import FULL, Configuration, Header, Server
 
-CAUGHT_UP: Final = 64  # a learner may vote when it lacks fewer than this many entries of the leader's log
+CAUGHT_UP: Final = 64  # A learner may vote when it lacks fewer than this many entries of the leader's log.
 
-Outcome = CoterieError | bool | None  # True: done, None: not finished yet
+Outcome = CoterieError | bool | None  # True means that the change is done, and None that it has not finished yet.
 
 
 def not_leader(leader: Server | None) -> NotLeader:
@@ -52,7 +52,7 @@ class QuorumChange:
         self.ask_at = address
         self.asks = kind not in ("leave", "promote", "park")
         self._own = server_id == me
-        self._returns = False  # the server is already a voter, and only has to catch up
+        self._returns = False  # This is true if the server is already a voter, and only has to catch up.
         self._proposed = False
         self._waits_for = "the server to send its id" if self.asks else "the leader to accept the change"
 
@@ -116,7 +116,7 @@ class QuorumChange:
         if step is None:
             self._waits_for = "the learner to catch up"
             return None
-        if self.kind == "promote" and not _can_spare_new_voter(core, now):  # a voter may have failed while the learner caught up
+        if self.kind == "promote" and not _can_spare_new_voter(core, now):  # A voter may have failed while the learner caught up.
             self._waits_for = "the other voters to answer"
             return None
         try:
@@ -198,7 +198,8 @@ class PendingChanges:
     def __init__(self, core: RaftCore, identify: Callable[[QuorumChange], object], warn: Callable[[str], object]) -> None:
         self._core, self._identify, self._warn = core, identify, warn
         self.changes: list[QuorumChange] = []
-        self._transfers: list[tuple[LightFuture, int, str | None]] = []  # (reply, the term in which it began, target)
+        # Each item holds a transfer's reply, the term in which it began, and its target.
+        self._transfers: list[tuple[LightFuture, int, str | None]] = []
 
     def close(self) -> None:
         error = Indeterminate("the node stopped before the outcome was known")
@@ -252,7 +253,7 @@ class PendingChanges:
         for change in list(self.changes):
             if core.role is RaftRole.LEADER:
                 self._settle(change, change.advance(core, now))
-            elif change.is_done(core):  # a leader that leaves the quorum steps down when its own removal is committed
+            elif change.is_done(core):  # A leader that leaves the quorum steps down when its own removal is committed.
                 self._settle(change, True)
             else:
                 leader = core.leader.id if core.leader else "(none yet)"

@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections import deque
 from typing import Final
 
-STEP: Final = 4096  # entries per transaction
-SURPLUS: Final = 4  # start when the log has a quarter more than it should keep, since compaction is expensive
+STEP: Final = 4096  # One transaction removes at most this many entries.
+SURPLUS: Final = 4  # Compaction is expensive, so it starts only when the log has a quarter more than it should keep.
 MARK_BYTES: Final = 1 << 20
-MARKS_OF_AGE: Final = 32  # the age of an entry is known to this fraction of the age limit
+MARKS_OF_AGE: Final = 32  # The age of an entry is known to 1/32 of the age limit.
 
 
 class Compaction:
@@ -36,9 +36,10 @@ class Compaction:
         """
         self._entries, self._size, self._age = entries, size, age
         self._now = 0.0
-        self._came: deque[tuple[int, float]] = deque()  # (index, a time when the log ended there), in ascending order
+        self._came: deque[tuple[int, float]] = deque()  # Each item is (index, a time when the log ended there), in ascending order.
         self._first = first
-        self._marks: deque[tuple[int, int]] = deque([(last, 0)])  # (index, bytes of the log up to it), about one for each MARK_BYTES
+        # Each mark is (index, bytes of the log up to that index). There is about one mark per MARK_BYTES.
+        self._marks: deque[tuple[int, int]] = deque([(last, 0)])
         self._bytes = 0
         self.until = 0
         self.squeezed = False

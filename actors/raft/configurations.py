@@ -13,8 +13,8 @@ import attrs
 from coterie.actors.raft.refusals import AddressInUse, AlreadyConfigured, LastVoter, UnknownServer
 from coterie.proto.raft_messages import NONVOTER, VOTER, Configuration, Server
 
-# The address of a server whose own was taken by another one. No two servers may have the same address, so servers that have swapped theirs
-# can't move without this step. Nobody dials it: the others use the address that gossip reports.
+# A server gets this address when another server has taken its own. No two servers may have the same address, so servers that have swapped
+# theirs can't move without this step. Nobody dials this address: the others use the one that gossip reports.
 PARKED: Final = "moving.invalid:1"
 
 

@@ -58,7 +58,7 @@ UNSUPPORTED_VERSION: Final = "operation not supported with current protocol vers
 
 _new_entry = tuple.__new__
 
-STREAM_PAUSES: Final = 3  # proposals that follow a commit within this many `Settings.commit_pause`s count as a stream
+STREAM_PAUSES: Final = 3  # Proposals count as a stream if they follow a commit within this many times `Settings.commit_pause`.
 
 
 class RaftCore(Node):
@@ -213,7 +213,7 @@ class RaftCore(Node):
         progress = self.followers.get(peer)
         if progress is not None:
             progress.connected = False
-            progress.awaited = min(progress.awaited, now)  # if it returns hung, its absence still counts
+            progress.awaited = min(progress.awaited, now)  # If the peer reconnects but hangs, its absence still counts.
         if self.role is RaftRole.FOLLOWER and self.leader is not None and self.leader.id == peer and self.leader_disconnected_at is None:
             self.leader_disconnected_at = now
             self.election_deadline = min(self.election_deadline, now + self.spread(self.settings.disconnect_grace))
@@ -669,7 +669,7 @@ class Applying:
     def __init__(self, node: Node, applied: int) -> None:
         self._node = node
         self.handed_out = self.applied = applied
-        self._chunks: deque[tuple[int, int]] = deque()  # (last index, size in bytes) of each chunk that is not applied yet
+        self._chunks: deque[tuple[int, int]] = deque()  # Each item is the (last index, size in bytes) of a chunk that is not applied yet.
         self._bytes = 0
 
     def applied_to(self, index: int) -> None:

@@ -22,7 +22,7 @@ class Outgrown(StorageError):
     """This server is the only voter in its own log, but a voter in a larger cluster."""
 
 
-EMPTY: Final = Doubt(0, 0)  # the doubt of a server without any Raft state: it is new, or its disk was emptied
+EMPTY: Final = Doubt(0, 0)  # A server without any Raft state has this doubt. It is new, or its disk was emptied.
 
 # -- the server in doubt -----------------------------------------------------------------------------------------------------------------
 
@@ -42,7 +42,8 @@ def begin(node: Node, lost: Doubt) -> None:
     """
     node.doubt, node.doubt_token, node.settled_at = lost, 0, 0
     node.doubt_stored = False
-    node.events = [event for event in node.events if not isinstance(event, DoubtSettled)]  # such an event would delete the stored doubt
+    # A pending `DoubtSettled` would delete the stored doubt.
+    node.events = [event for event in node.events if not isinstance(event, DoubtSettled)]
     node.hard_state_changed = True
     node.counters["rollbacks_found"] += 1
     if node.role is not RaftRole.FOLLOWER:
@@ -68,7 +69,7 @@ def _outgrow(node: Node, peer: str, seen: tuple[int, int]) -> None:
     """
     begin(node, Doubt(last=seen[1], term=seen[0]))
     node.set_term(max(node.term, seen[0]) + 1)
-    node.vote_for(node.me.id)  # this vote in a term after the doubt's term is how `Node.is_outgrown` recognizes this server
+    node.vote_for(node.me.id)  # `Node.is_outgrown` recognizes this server by its own vote in a term after the doubt's term.
     node.events.append(Outdated(peer, seen))
 
 
@@ -142,11 +143,11 @@ def settle(node: Node, index: int) -> None:
 def _over_without_help(node: Node, doubt: Doubt, index: int) -> bool:
     """Return whether the doubt ends under a leader that does not support doubts.
 
-    Such leaders are hashicorp/raft and coterie before 0.9. The doubt ends when the log has the lost entries again, or has a committed entry
+    A leader of hashicorp/raft is one. The doubt ends when the log has the lost entries again, or has a committed entry
     of a later term. That is safe if the server kept its term and vote. After the loss of a whole disk a risk remains: see
     docs/reference/guarantees.md.
     """
-    if node.term < doubt.term or not 0 < node.leader_commit <= index:  # a heartbeat of hashicorp/raft has no commit index
+    if node.term < doubt.term or not 0 < node.leader_commit <= index:  # A heartbeat of hashicorp/raft has no commit index.
         return False
     reaches = bool(doubt.last) and index >= doubt.last
     return reaches or (node.commit >= node.log.first_index - 1 and node.log.term(node.commit) > doubt.term)

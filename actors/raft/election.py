@@ -27,7 +27,7 @@ from coterie.proto.raft_messages import (
     VoteResponse,
 )
 
-# Part of the error with which a hashicorp/raft server answers pre-vote requests if its pre-votes are disabled.
+# A hashicorp/raft server whose pre-votes are disabled answers pre-vote requests with an error that contains this text.
 WITHOUT_PRE_VOTE: Final = "unexpected command"
 
 # hashicorp/raft before 1.7 does not know pre-vote requests, and closes the connection within SOON seconds. If a peer does so HANG_UPS
@@ -35,7 +35,7 @@ WITHOUT_PRE_VOTE: Final = "unexpected command"
 SOON: Final = 0.5
 HANG_UPS: Final = 2
 
-# The term of a vote request that only tests whether the peer is a Raft server. No server campaigns in term 0, so every server refuses.
+# A vote request with this term only tests whether the peer is a Raft server. No server campaigns in term 0, so every server refuses.
 NO_TERM: Final = 0
 
 # For this many heartbeat timeouts after this server last heard a leader, a candidate must be a voter in our configuration.
@@ -64,7 +64,7 @@ def election_timeout(node: Node) -> None:
     elif node.decides_alone:
         campaign(node)
     else:
-        node.reset_election_timer()  # this server still has only the beginning of the log
+        node.reset_election_timer()  # This server still has only the beginning of the log.
 
 
 def _pre_campaign(node: Node) -> None:
@@ -149,8 +149,7 @@ def on_timeout_now(node: Node, request: TimeoutNowRequest) -> TimeoutNowResponse
     """Campaign without pre-votes in a leadership transfer (Raft thesis, 3.10).
 
     Only the leader that this server follows may request this, and only in its current term. Voters ignore all leases in this election,
-    but the leader has given up only the lease of its current term. Requests without a term come from hashicorp/raft or an earlier
-    version of coterie.
+    but the leader has given up only the lease of its current term. Requests without a term come from hashicorp/raft.
     """
     hands_over = _leads(node, node.server_of(request.header)) and request.term in (0, node.term)
     able = node.is_voter and node.may_lead and node.doubt is None and not node.disk_is_stuck()
@@ -174,10 +173,10 @@ def on_vote_response(node: Node, peer: str, token: VoteToken, message: Response 
     if message is None:
         granted = token.pre_vote and _lacks_pre_vote(node, peer, token)
         if not granted:
-            return  # we ask again on the next connection
+            return  # We ask again on the next connection.
     elif token.pre_vote:
         del node.pre_vote_hang_ups[peer]
-        node.proven.pop(peer, None)  # the peer answers pre-votes, so a closed connection must not count as one
+        node.proven.pop(peer, None)  # The peer answers pre-votes, so a closed connection must not count as a pre-vote.
     if isinstance(message, (VoteResponse, PreVoteResponse)):
         granted = message.granted
         (node.refused_in_doubt.add if message.doubt else node.refused_in_doubt.discard)(peer)

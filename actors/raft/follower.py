@@ -98,7 +98,7 @@ def _check_committed(node: Node, index: int, term: int) -> None:
     This server must then stop. Terms never decrease along a log, so an entry before or after ours can contradict them too.
     """
     start = node.log.first_index - 1
-    nearest = max(start, min(index, node.commit))  # the closest committed entry whose term we know
+    nearest = max(start, min(index, node.commit))  # This is the closest committed entry whose term we know.
     ours = node.log.term(nearest)
     if index and ((index <= nearest and term > ours) or (index >= nearest and term < ours)):
         node.counters["committed_entry_contradicted"] += 1
@@ -325,7 +325,7 @@ def install(node: Node, mark: SnapshotMark) -> bool:
     Returns:
         True if the snapshot replaces the log and the applied state.
     """
-    if mark.index <= node.commit or node.role is RaftRole.LEADER:  # a leader already has every committed entry
+    if mark.index <= node.commit or node.role is RaftRole.LEADER:  # A leader already has every committed entry.
         return False
     if node.log.matches(mark.index, mark.term):
         node.set_commit(mark.index)

@@ -39,9 +39,9 @@ from coterie.proto.raft_messages import (
     TimeoutNowRequest,
 )
 
-HAND_OVER_PAUSE: Final = 10.0  # seconds between two attempts to hand leadership to a server with more disk space
-FULL_PATIENCE: Final = 5.0  # seconds for which a follower with a full disk can make space by itself, before we send it a snapshot
-HANG_PATIENCE: Final = 5.0  # seconds without an answer, after which a voter's disk space no longer counts
+HAND_OVER_PAUSE: Final = 10.0  # Attempts to hand leadership to a server with more disk space are this many seconds apart.
+FULL_PATIENCE: Final = 5.0  # A follower with a full disk has this many seconds to make space by itself, before we send it a snapshot.
+HANG_PATIENCE: Final = 5.0  # After this many seconds without an answer, a voter's disk space stops counting.
 NEVER: Final = float("-inf")
 
 Shared = dict[tuple[int, int], tuple[tuple[LogEntry, ...], int]]
@@ -177,7 +177,7 @@ def _fill_window(node: Node, progress: Progress, shared: Shared) -> None:
             _send_snapshot(node, progress)
             return
         if progress.room == FULL and not _is_needed(node, progress):
-            break  # the follower's answers to heartbeats tell when it has space again
+            break  # The follower's answers to heartbeats tell us when it has space again.
         # Reading old entries from the disk would delay new ones, so a follower that needs them gets few requests at a time.
         if progress.next < node.log.first_in_memory and progress.inflight >= settings.max_catch_up_inflight:
             break
@@ -321,7 +321,7 @@ def on_append_response(node: Node, progress: Progress, token: AppendToken, messa
         progress.spent = message.spent
         progress.contact = node.now
         progress.awaited = node.now if progress.inflight or progress.unanswered_heartbeats else math.inf
-        if not message.doubt:  # the answer of a follower in doubt counts towards no quorum
+        if not message.doubt:  # The answer of a follower in doubt counts towards no quorum.
             progress.answered = max(progress.answered, token.sent_at)
             progress.round = max(progress.round, token.round)
             progress.heard = node.now

@@ -22,7 +22,7 @@ from coterie.transport.limits import LOG
 from coterie.transport.raft_client import RaftPeer
 from coterie.transport.tls import Tls
 
-CLOSE_PATIENCE: Final = 2.0  # seconds
+CLOSE_PATIENCE: Final = 2.0  # Closing waits this many seconds for the connections to end.
 
 
 class _Link(NamedTuple):
@@ -48,11 +48,12 @@ class Links:
     def __init__(self, name: str, tell: Callable[[LinkMessage], object], tls: Tls | None = None) -> None:
         self._name, self._tell, self._tls = name, tell, tls
         self._links: dict[str, _Link] = {}
-        self._elsewhere: dict[str, str] = {}  # the addresses that gossip reports, if they differ from the configuration
-        self._invalid: dict[str, str] = {}  # peers whose address in the configuration is not valid, with that address
-        self._parked = ""  # the peer whose address in the configuration is PARKED
+        # This maps peers to the addresses that gossip reports, if those differ from the configuration.
+        self._elsewhere: dict[str, str] = {}
+        self._invalid: dict[str, str] = {}  # This maps each peer with an invalid address in the configuration to that address.
+        self._parked = ""  # This is the peer whose address in the configuration is PARKED.
         self._number = 0
-        self._encoded: tuple[Request | None, bytes] = (None, b"")  # the latest request
+        self._encoded: tuple[Request | None, bytes] = (None, b"")  # This holds the latest request and its encoding.
         self.unsent = 0
 
     def reconcile(self, wanted: Sequence[Server]) -> list[str]:
@@ -133,7 +134,7 @@ class Links:
         link = self._links.get(send.peer)
         sent = False
         if link is not None and link.peer.connected:
-            if request != self._encoded[0]:  # usually several followers get the same request, which is encoded only once
+            if request != self._encoded[0]:  # Usually several followers get the same request, so it is encoded only once.
                 self._encoded = request, encode_request(request)
             sent = link.peer.send(self._encoded[1], type(request), send.token)
         if not sent:

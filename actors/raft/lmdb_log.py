@@ -12,7 +12,9 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
 from coterie.actors.disk import lmdb_search
-from coterie.actors.disk.lmdb_env import META, Layout, LmdbEnvironment, LmdbStore, seal, unseal
+from coterie.actors.disk.lmdb_env import LmdbEnvironment
+from coterie.actors.disk.lmdb_format import META, Layout, seal, unseal
+from coterie.actors.disk.lmdb_store import LmdbStore
 from coterie.actors.errors import StorageError
 from coterie.actors.raft.log import Doubt, HardState, SnapshotMark
 from coterie.actors.raft.log_format import (
@@ -68,7 +70,7 @@ class LmdbLog(LmdbStore):
         self._doubt: Doubt | None = None
         self._seen: dict[str, tuple[int, int]] = {}
         self._first, self._previous_term = 1, 0
-        self._end = (0, 0)  # (index, term) of the last entry, in one tuple so that other threads see both change at once
+        self._end = (0, 0)  # The last entry's (index, term) is one tuple, so that other threads see both change at once.
 
     def doubt(self) -> Doubt | None:
         return self._doubt

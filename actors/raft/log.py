@@ -20,7 +20,7 @@ from coterie.proto.raft_messages import CONFIGURATION, Configuration, LogEntry
 
 # `coterie recover` writes a configuration entry whose term is this much above that of the last entry. No election reaches such a term.
 FORCED_TERMS: Final = 1 << 20
-ENTRY_OVERHEAD: Final = 64  # bytes added to the size of each entry's data, roughly its overhead on the wire
+ENTRY_OVERHEAD: Final = 64  # Each entry counts this many bytes besides its data, which is roughly its overhead on the wire.
 
 
 @attrs.define(frozen=True)
@@ -285,12 +285,13 @@ class LogCache:
         self.stored_index = self.last_index
         self._first = self.last_index + 1
         self._entries: list[LogEntry] = []
-        self._ends: list[int] = []  # total bytes up to and including each entry, so that one subtraction gives the size of a range
+        # Each item is the total bytes up to and including an entry, so that one subtraction gives the size of a range.
+        self._ends: list[int] = []
         self._total_before = 0
         self._unsaved_from = self.last_index + 1
         self._truncate_from: int | None = None
         self.generation = 0
-        self._base = (0, 0)  # (index, term) of the last snapshot that replaced the log since the start
+        self._base = (0, 0)  # This is the (index, term) of the last snapshot that replaced the log since the start.
 
     @property
     def first_index(self) -> int:
@@ -474,7 +475,7 @@ class Configurations:
     def _update(self) -> None:
         self.index, self.latest = self._history[-1]
         self.voters = [server.id for server in self.latest.voters()]
-        self.voting = frozenset(filter(self.latest.is_voter, self.voters))  # if an id occurs twice, its first row decides
+        self.voting = frozenset(filter(self.latest.is_voter, self.voters))  # If an id occurs twice, its first row decides.
         self.quorum = quorum(len(self.voters))
 
     def lists(self, server_id: str) -> bool:

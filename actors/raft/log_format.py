@@ -1,6 +1,6 @@
 """The records of the Raft log on disk (docs/internals/formats.md, "Raft log").
 
-`pack_entries` and `unpack_records` run for every entry, so for speed they also handle the checksum of `lmdb_env.seal`. The other functions
+`pack_entries` and `unpack_records` run for every entry, so for speed they also handle the checksum of `lmdb_format.seal`. The other functions
 pack and unpack only the body of a record. Numbers are big-endian, so that the keys sort in the order of the indexes.
 """
 
@@ -19,15 +19,17 @@ from coterie.proto.raft_messages import LogEntry
 # The first byte of an entry's body has the record version in the low four bits, and the flags in the high four.
 _VERSION: Final = 1
 _NIL_DATA: Final = 0x10
-_EXTENDED: Final = 0x20  # the entry has extensions, which may be empty
+_EXTENDED: Final = 0x20  # This flag means that the entry has extensions, which may be empty.
 
 _INDEX = struct.Struct(">Q")
 _CRC = struct.Struct(">I")
-_HEAD = struct.Struct(">BBBIQ")  # version and flags, kind, length of appended_at, length of extensions, term
-_HARD_STATE = struct.Struct(">BQ")  # version, term; followed by voted_for
-_MARK = struct.Struct(">BQQQ")  # version, index, term, index of the configuration; followed by the configuration
-_SEEN = struct.Struct(">QQH")  # term, index, length of the id; followed by the id
-_START = struct.Struct(">BQQ")  # version, first index, term of the entry before it
+# An entry's head holds the version and flags, the kind, the lengths of appended_at and of the extensions, and the term.
+_HEAD = struct.Struct(">BBBIQ")
+_HARD_STATE = struct.Struct(">BQ")  # The hard state holds the version and the term, followed by voted_for.
+# A snapshot's mark holds the version, index, term and the configuration's index, followed by the configuration.
+_MARK = struct.Struct(">BQQQ")
+_SEEN = struct.Struct(">QQH")  # A peer's position holds the term, the index and the length of its id, followed by the id.
+_START = struct.Struct(">BQQ")  # The log's start holds the version, the first index, and the term of the entry before it.
 
 KEY_HARD_STATE: Final = b"hard_state"
 KEY_START: Final = b"start"
@@ -65,7 +67,7 @@ def pack_entries(entries: Iterable[LogEntry], first: int) -> list[tuple[bytes, b
     crc32, pack_index, pack_head, pack_crc = zlib.crc32, _INDEX.pack, _HEAD.pack, _CRC.pack
     records = []
     expected = first
-    like, prefix = (-1, -1, b""), b""  # most entries of a batch begin with the same bytes
+    like, prefix = (-1, -1, b""), b""  # Most entries of a batch begin with the same bytes, so the prefix is reused.
     try:
         for index, term, kind, data, extensions, appended_at in entries:
             if index != expected:

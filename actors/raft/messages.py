@@ -102,7 +102,7 @@ class ChangeQuorum:
     kind: Literal["join", "learn", "promote", "leave", "move", "park"]
     id: str
     address: str = ""
-    deadline: float = 0.0  # monotonic
+    deadline: float = 0.0  # The deadline is in monotonic seconds.
 
 
 @attrs.define(frozen=True)
@@ -113,7 +113,7 @@ class TakeOver:
     """
 
     leader_id: str
-    reason: str = "is a node of go-cluster, and publishes waited"  # follows the leader's id in the log
+    reason: str = "is a node of go-cluster, and publishes waited"  # In the log message, this text follows the leader's id.
 
 
 @attrs.define(frozen=True)
@@ -168,9 +168,9 @@ class ServerView:
     address: str
     suffrage: str
     match_index: int | None = None
-    last_contact: float | None = None  # seconds ago
+    last_contact: float | None = None  # The last contact was this many seconds ago.
     state: str = ""
-    reached_at: str = ""  # the address of our connection to this server, "" if there is none
+    reached_at: str = ""  # This is the address of our connection to this server, or "" if there is none.
 
 
 @attrs.define(frozen=True)
@@ -184,19 +184,19 @@ class RaftView:
     term: int = 0
     leader_id: str = ""
     leader_addr: str = ""
-    leader_lost: tuple[int, str] = (0, "")  # the term of the last leadership whose end this server saw, and why it ended
+    leader_lost: tuple[int, str] = (0, "")  # This holds the term of the last leadership whose end this server saw, and why it ended.
     commit_index: int = 0
     applied_index: int = 0
     last_index: int = 0
     ready: bool = False
-    catch_up_to: int = 0  # index up to which this node must apply entries to catch up with the current leader; 0: not known yet
-    silent: frozenset[str] = frozenset()  # on a leader: the peers that are not connected, or have not answered for the length of a lease
+    catch_up_to: int = 0  # This node must apply the entries up to this index to catch up with the current leader. 0 means not known yet.
+    silent: frozenset[str] = frozenset()  # On a leader, these peers are not connected, or have not answered for the length of a lease.
     servers: tuple[ServerView, ...] = ()
-    in_doubt: bool = False  # this node may lack entries that it acknowledged, so it does not vote until it has caught up
-    doubtful: frozenset[str] = frozenset()  # all voters that this node knows to be in doubt, including itself
-    configuration_is_news: bool = True  # False if `servers` was already in force when this node started
-    waits_for: str = ""  # why this node is not ready, and what it waits for; "" when it is ready
-    refuses: str = ""  # on a leader: why it refuses publishes and commands; "" when it accepts them
+    in_doubt: bool = False  # This is true if this node may lack entries that it acknowledged. It then does not vote until it has caught up.
+    doubtful: frozenset[str] = frozenset()  # This node knows these voters to be in doubt. The set may include the node itself.
+    configuration_is_news: bool = True  # This is false if `servers` was already in force when this node started.
+    waits_for: str = ""  # This text says why this node is not ready, and what it waits for. It is "" when the node is ready.
+    refuses: str = ""  # On a leader, this text says why it refuses publishes and commands. It is "" when the leader accepts them.
     counters: dict[str, int] = attrs.field(factory=dict)
 
 
@@ -246,7 +246,8 @@ class ReadPoint(NamedTuple):
         still_holds: Returns whether this reply also serves a read that arrives now. Only the sole voter of a cluster gives one.
     """
 
-    index: int  # type: ignore[assignment]  # tuple.index() is never wanted here
+    # This field hides `tuple.index()`, which no caller needs.
+    index: int  # type: ignore[assignment]
     by_lease: bool
     leadership: Leadership
     still_holds: Callable[[], bool] | None = None
@@ -371,7 +372,8 @@ class DiskTimes(NamedTuple):
     `median` and `p99` are upper bounds.
     """
 
-    count: int = 0  # type: ignore[assignment]  # the field; tuple.count() is never wanted here
+    # This field holds the number of transactions. It hides `tuple.count()`, which no caller needs.
+    count: int = 0  # type: ignore[assignment]
     mean: float = 0.0
     median: float = 0.0
     p99: float = 0.0
@@ -471,7 +473,8 @@ class SnapshotSent(NamedTuple):
 
     peer: str
     token: SnapshotToken
-    index: int  # type: ignore[assignment]  # tuple.index() is never wanted here
+    # This field hides `tuple.index()`, which no caller needs.
+    index: int  # type: ignore[assignment]
     answer: Response | RpcError | None
 
 

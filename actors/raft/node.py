@@ -29,11 +29,11 @@ from coterie.actors.raft.ready import (
 from coterie.actors.raft.settings import Settings
 from coterie.proto.raft_messages import FULL, Configuration, Header, Response, RpcError, Server
 
-INITIAL_BACKOFF: Final = 0.01  # seconds; so are the next three
+INITIAL_BACKOFF: Final = 0.01  # The four backoff constants are in seconds.
 MAX_BACKOFF: Final = 1.0
 INITIAL_SNAPSHOT_BACKOFF: Final = 0.5
 MAX_SNAPSHOT_BACKOFF: Final = 30.0
-SNAPSHOT_SHARE: Final = 10  # a follower with a full disk gets no new snapshot for this many times as long as the last one took
+SNAPSHOT_SHARE: Final = 10  # A follower with a full disk gets no new snapshot for this many times as long as the last one took.
 
 
 class RaftRole(enum.Enum):
@@ -44,9 +44,9 @@ class RaftRole(enum.Enum):
 
 
 class ProgressState(enum.Enum):
-    PROBE = "probe"  # we search for the last common entry, with one request at a time
-    REPLICATE = "replicate"  # the logs match, so we send many requests without waiting for answers
-    SNAPSHOT = "snapshot"  # the follower needs a snapshot; until it has one, we send only heartbeats
+    PROBE = "probe"  # The leader searches for the last common entry, with one request at a time.
+    REPLICATE = "replicate"  # The logs match, so the leader sends many requests without waiting for answers.
+    SNAPSHOT = "snapshot"  # The follower needs a snapshot. Until it has one, the leader sends only heartbeats.
 
 
 class Progress:
@@ -63,15 +63,18 @@ class Progress:
 
     def __init__(self, peer: str, address: str, session: int, connected: bool, next_index: int, now: float) -> None:
         self.id, self.address = peer, address
-        self.contact = now  # when the latest answer arrived; before the first answer: when this progress began
-        self.answered = float("-inf")  # when we sent the latest request that the follower answered without doubt; leases rely on it
-        self.awaited = now  # since when we have waited for its next answer; infinite while it is connected and owes none
-        self.heard = now  # when the latest answer without doubt arrived
-        self.room = 0  # the follower's disk space according to its latest answer: 0 (enough), LOW or FULL
-        self.spent = False  # whether it has less than half of its reserve left
-        self.full_since = math.inf  # when the follower reported FULL
-        self.proof = (0, 0)  # (token, index): the doubt with this token can end when the entry at this index is committed
-        self.removal_index = 0  # the entry that removed the follower from the configuration, 0 while it is a member
+        self.contact = now  # The latest answer arrived at this time. Before the first answer, it is the time when this progress began.
+        # At this time, we sent the latest request that the follower answered without doubt. Leases rely on it.
+        self.answered = float("-inf")
+        # We have waited for the follower's next answer since this time. It is infinite while the follower is connected and owes none.
+        self.awaited = now
+        self.heard = now  # The latest answer without doubt arrived at this time.
+        self.room = 0  # This is the follower's disk space according to its latest answer: 0 (enough), LOW or FULL.
+        self.spent = False  # This is true if the follower has less than half of its disk reserve left.
+        self.full_since = math.inf  # The follower has reported FULL since this time.
+        self.proof = (0, 0)  # In this (token, index) pair, the doubt with the token can end when the entry at the index is committed.
+        # The entry at this index removed the follower from the configuration. It is 0 while the follower is a member.
+        self.removal_index = 0
         self.removal_deadline = 0.0
         self.snapshot_backoff = INITIAL_SNAPSHOT_BACKOFF
         self.begin(session, connected, next_index, now)
@@ -81,8 +84,8 @@ class Progress:
         self.session = session
         self.connected = connected
         self.state = ProgressState.PROBE
-        self.doubt = -1  # the token of the follower's doubt, 0 if it is not in doubt, -1 before its first answer
-        self.tell_at = float("-inf")  # the first request after this time has notes
+        self.doubt = -1  # This is the token of the follower's doubt. It is 0 without a doubt, and -1 before the follower's first answer.
+        self.tell_at = float("-inf")  # The first request after this time carries notes.
         self.match = 0
         self.next = next_index
         self.epoch = 0
@@ -91,14 +94,15 @@ class Progress:
         self.unanswered_heartbeats = 0
         self.commit_sent = 0
         self.last_sent = float("-inf")
-        self.round = self.round_sent = 0  # the latest round of reads that the follower answered, and the latest that we sent
+        # `round` is the latest round of reads that the follower answered, and `round_sent` the latest that we sent.
+        self.round = self.round_sent = 0
         self.step = 1
         self.optimistic = True
         self.retry_at = now
         self.backoff = INITIAL_BACKOFF
         self.snapshot_under_way = False
         self.snapshot_began = now
-        self.reaches = 0  # in state SNAPSHOT: the last index of the follower's log, according to its latest answer
+        self.reaches = 0  # In the state SNAPSHOT, this is the last index of the follower's log, according to its latest answer.
 
     @property
     def in_doubt(self) -> bool:
@@ -186,13 +190,14 @@ class PendingReads:
     """The linearizable reads that wait for an index (see "reads" in `leader`)."""
 
     def __init__(self) -> None:
-        self.round = 0  # the number of the latest round
-        self.index = 0  # the index that the reads in `asked` will get
-        self.asked: list[object] = []  # contexts of the reads that the latest round will confirm
-        self.waiting: list[object] = []  # contexts of the reads that wait for the next round
+        self.round = 0  # This is the number of the latest round.
+        self.index = 0  # The reads in `asked` will get this index.
+        self.asked: list[object] = []  # The latest round will confirm the reads with these contexts.
+        self.waiting: list[object] = []  # The reads with these contexts wait for the next round.
         self.confirmed: list[ReadConfirmed] = []
         self.unconfirmed: list[object] = []
-        self.lease_void = False  # this leader offered its leadership to another server, so it has no lease until it steps down
+        # This is true once this leader has offered its leadership to another server. It then has no lease until it steps down.
+        self.lease_void = False
 
     def lose(self) -> None:
         """Fail all reads, since this server no longer leads."""
@@ -234,70 +239,75 @@ class Node:
         self.term, self.voted_for = hard_state.term, hard_state.voted_for
         self.hard_state_changed = False
         self.commit = 0
-        self.committed_at = now  # when `commit` last advanced
-        self.commit_pause = settings.commit_pause  # longer during a stream of proposals
+        self.committed_at = now  # `commit` last advanced at this time.
+        self.commit_pause = settings.commit_pause  # The pause is longer during a stream of proposals.
         self.storing: deque[Storing] = deque()
-        # Start and end of the latest period in which the caller waited for its disk and read no messages.
+        # This holds the start and end of the latest period in which the caller waited for its disk and read no messages.
         self.standstill = (float("-inf"), float("-inf"))
 
-        # Doubt: see the module `doubt`.
+        # The next fields track doubts, which the module `doubt` explains.
         self.doubt = doubt
         self.doubt_stored = doubt is None
         self.doubt_token = self.settled_at = 0
-        self.heeded_term = 0  # the latest term whose leader sent notes, and so supports doubts
-        self.seen = dict(log.seen())  # the highest position (term, index) at which we have seen each server
-        self.store_seen_at = now  # the first write after this time includes `seen`
-        self.refused_in_doubt: set[str] = set()  # voters that refused a vote because they are in doubt
+        self.heeded_term = 0  # This is the latest term whose leader sent notes, and so supports doubts.
+        self.seen = dict(log.seen())  # This maps each server to the highest position (term, index) at which we have seen it.
+        self.store_seen_at = now  # The first write after this time includes `seen`.
+        self.refused_in_doubt: set[str] = set()  # These voters refused a vote because they are in doubt.
 
-        # Disk space
-        self.room = 0  # on our own disk: 0, LOW or FULL
-        self.spent = False  # whether less than half of our reserve is left
-        self.full_at = 1 << 62  # a follower refuses entries once its log has received this many bytes in total
-        self.overflow = 0  # so many bytes later, it refuses those that the quorum needs too
-        self.hand_over_at = now  # the earliest time to hand leadership to a server with more space
+        # The next fields track disk space.
+        self.room = 0  # This is the level of our own disk: 0 (enough), LOW or FULL.
+        self.spent = False  # This is true if less than half of our reserve is left.
+        self.full_at = 1 << 62  # A follower refuses entries once its log has received this many bytes in total.
+        self.overflow = 0  # This many bytes after `full_at`, a follower also refuses entries that the quorum needs.
+        self.hand_over_at = now  # This is the earliest time to hand leadership to a server with more space.
 
-        # The leader, as a follower knows it
+        # The next fields describe the leader, as a follower knows it.
         self.leader: Server | None = None
         self.leader_term = 0
-        self.leader_end = 0  # the leader's log reaches at least this index, according to its latest request
-        self.first_leader_end = 0  # `leader_end` of the first leader after our start; all later entries were appended after our start
-        self.leader_end_when_heard = 0  # `leader_end` when we first heard the current leader in its term; 0: not heard yet
-        self.leader_commit = 0  # the highest commit index that a leader has sent; our log may end before it
-        self.last_contact = now  # when we last heard a leader or granted a vote
-        self.leader_seen = now  # when we last heard a leader, or led ourselves
-        self.leader_lost = (0, "")  # the term of the last leadership whose end this server saw, and why it ended
+        self.leader_end = 0  # The leader's log reaches at least this index, according to its latest request.
+        # This is `leader_end` of the first leader after our start. All later entries were appended after our start.
+        self.first_leader_end = 0
+        self.leader_end_when_heard = 0  # This is `leader_end` from when we first heard the current leader in its term, or 0 before that.
+        self.leader_commit = 0  # This is the highest commit index that a leader has sent. Our log may end before it.
+        self.last_contact = now  # We last heard a leader or granted a vote at this time.
+        self.leader_seen = now  # We last heard a leader, or were the leader, at this time.
+        self.leader_lost = (0, "")  # This holds the term of the last leadership whose end this server saw, and why it ended.
         self.leader_disconnected_at: float | None = None
-        # See `is_bound`. An earlier process of this server may have answered a leader just before it ended, at a time that we don't know.
+        # An earlier process of this server may have answered a leader just before it ended, at a time that we don't know (see `is_bound`).
         has_lived = hard_state.term > 0 or log.last_index > 0
         self.bound_until = now + settings.voters_hold if has_lived else float("-inf")
 
-        # Elections
+        # The next fields track elections.
         self.election_deadline = now
-        self.may_lead = True  # False: this server refuses transfers, and campaigns only if no other server wins
-        self.vacancy = (float("-inf"), float("-inf"))  # when it won the first and the latest pre-vote in a row without campaigning
+        self.may_lead = True  # If this is false, this server refuses transfers, and campaigns only if no other server wins.
+        # At these times, this server won the first and the latest pre-vote in a row without campaigning.
+        self.vacancy = (float("-inf"), float("-inf"))
         self.votes: dict[str, bool] = {}
         self.transferring_to_me = False
-        self.pre_vote_asked: dict[str, float] = {}  # when we last asked each voter
-        self.pre_vote_hang_ups: Counter[str] = Counter()  # how many times in a row each voter closed the connection instead of answering
-        self.proven: dict[str, int] = {}  # voters that proved to be Raft servers, and the number of the connection on which they did
-        # If this server elects itself: its term and last index at the start. This process then follows no other server in that term.
+        self.pre_vote_asked: dict[str, float] = {}  # This maps each voter to the time when we last asked it.
+        # This counts how many times in a row each voter closed the connection instead of answering.
+        self.pre_vote_hang_ups: Counter[str] = Counter()
+        # This maps each voter that proved to be a Raft server to the number of the connection on which it did.
+        self.proven: dict[str, int] = {}
+        # If this server elects itself, this holds its term and last index at the start. This process then follows no other server in that
+        # term.
         self.alone_since = (hard_state.term, log.last_index) if self.decides_alone else None
 
-        # Connections
-        self.links: dict[str, int] = {}  # the number of each peer's connection
+        # The next fields track connections.
+        self.links: dict[str, int] = {}  # This maps each peer to the number of its connection.
         self.connected_at: dict[str, float] = {}
-        self.last_number = 0  # the latest number given to a connection or session
+        self.last_number = 0  # This is the latest number given to a connection or session.
 
-        # Leadership
-        self.followers: dict[str, Progress] = {}  # includes removed servers until they know of their removal
-        self.first_of_leadership = 0  # the index of the no-op with which this leadership began
+        # The next fields hold the state of a leader.
+        self.followers: dict[str, Progress] = {}  # Removed servers stay here until they know of their removal.
+        self.first_of_leadership = 0  # This leadership began with the no-op at this index.
         self.pump_wanted = False
         self.transferring: Transfer | None = None
         self.reads = PendingReads()
-        self.contexts: list[object | None] = []  # the contexts of the entries from index `contexts_from` on
+        self.contexts: list[object | None] = []  # These are the contexts of the entries from index `contexts_from` on.
         self.contexts_from = 0
 
-        # Output, collected by `RaftCore.ready`
+        # The next fields hold the output, which `RaftCore.ready` collects.
         self.before: list[Send] = []
         self.after: list[Send] = []
         self.replies: list[tuple[object, Response | RpcError]] = []
@@ -462,7 +472,7 @@ class Node:
             self.events.append(ElectionEnded(term, leader))
         self.set_term(term)
         if alone and self.voted_for != self.me.id:
-            self.vote_for(self.me.id)  # no other vote counts, and `decides_alone` stays true in the new term
+            self.vote_for(self.me.id)  # No other vote counts, and this vote keeps `decides_alone` true in the new term.
         self.role = RaftRole.FOLLOWER
         self.votes.clear()
         self.transferring_to_me = False

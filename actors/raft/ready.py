@@ -98,7 +98,8 @@ class ReadConfirmed(NamedTuple):
     """
 
     context: object
-    index: int  # type: ignore[assignment]  # hides tuple.index(), which nobody needs here
+    # This field hides `tuple.index()`, which no caller needs.
+    index: int  # type: ignore[assignment]
     by_lease: bool
 
 
@@ -112,7 +113,7 @@ class LeaderKnown:
 class ElectionStarted:
     term: int
     pre_vote: bool
-    transfer: bool = False  # the leader has asked this server to campaign
+    transfer: bool = False  # This is true if the leader has asked this server to campaign.
 
 
 @attrs.define(frozen=True)

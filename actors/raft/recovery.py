@@ -17,7 +17,8 @@ from typing import Final, TypeVar
 
 import attrs
 
-from coterie.actors.disk.lmdb_env import KEY_INCARNATION, KEY_NODE, META, Damaged, Identity, sync_directory, unpack_sealed
+from coterie.actors.disk.flush import sync_directory
+from coterie.actors.disk.lmdb_format import KEY_INCARNATION, KEY_NODE, META, Damaged, Identity, unpack_sealed
 from coterie.actors.disk.lmdb_view import LmdbView
 from coterie.actors.disk.remedies import REPLACE
 from coterie.actors.errors import StorageError
@@ -167,7 +168,7 @@ def salvage(path: Path, identity: Identity, applied: tuple[int, int], empty: boo
         _check_others_exist(path, identity.node_id, found)
     # The order matters after a crash: `finish_salvage` completes a `salvage` that was interrupted between the two renames.
     new = path.with_name(path.name + NEW)
-    shutil.rmtree(new, ignore_errors=True)  # from an interrupted attempt
+    shutil.rmtree(new, ignore_errors=True)  # An interrupted attempt may have left this directory.
     with contextlib.closing(LmdbLog.open(new, identity)) as log:
         if kept.mark is not None:
             log.reset(kept.mark)
@@ -259,7 +260,7 @@ def _keep_nothing(found: _Found) -> _Kept:
 
 def _keep(found: _Found, applied: tuple[int, int]) -> _Kept:
     first, previous_term = found.start
-    if applied[0] < first - 1:  # as after a repair that has replaced only the buffer
+    if applied[0] < first - 1:  # A repair that has replaced only the buffer leaves such a gap.
         raise StorageError(f"the Raft log begins at entry {first}, but the replication buffer ends at {applied[0]}")
     end = max(found.last, first - 1)
     # If an applied entry is damaged, the new log begins after the state machine.

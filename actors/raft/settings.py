@@ -10,7 +10,7 @@ from typing import Any, Final
 import attrs
 
 MIB: Final = 1 << 20
-CLOCK_MARGIN: Final = 0.1  # the largest allowed difference in speed between the clocks of two servers, as a fraction
+CLOCK_MARGIN: Final = 0.1  # The clocks of two servers may differ in speed by at most this fraction.
 
 
 def _positive(default: float) -> Any:
@@ -43,22 +43,24 @@ class Settings:
     store_timeout: float = _positive(1.5)
     store_seen_every: float = _positive(10.0)
 
-    max_append_entries: int = _positive(4096)  # per AppendEntries request that we send; incoming requests may have any number
+    # We send at most this many entries in one AppendEntries request. Incoming requests may have any number.
+    max_append_entries: int = _positive(4096)
     max_append_bytes: int = _positive(1 * MIB)
-    max_inflight: int = _positive(64)  # unanswered requests with entries, per follower
+    max_inflight: int = _positive(64)  # Each follower may have this many unanswered requests with entries.
     max_inflight_bytes: int = _positive(8 * MIB)
-    max_catch_up_entries: int = _positive(1024)  # entries per request, if they must be read from the disk
-    max_catch_up_inflight: int = _positive(2)  # unanswered requests with entries from the disk, per follower
+    max_catch_up_entries: int = _positive(1024)  # A request has at most this many entries if they must be read from the disk.
+    max_catch_up_inflight: int = _positive(2)  # Each follower may have this many unanswered requests with entries from the disk.
     max_unanswered_heartbeats: int = _positive(4)
-    cache_bytes: int = _positive(8 * MIB)  # recent entries in memory; small, because Python's garbage collector visits all of them
+    # This many bytes of recent entries stay in memory. The cache is small, because Python's garbage collector visits every entry.
+    cache_bytes: int = _positive(8 * MIB)
 
-    trailing_entries: int = _positive(10_240)  # applied entries that the log keeps for followers that were offline
+    trailing_entries: int = _positive(10_240)  # The log keeps this many applied entries for followers that were offline.
     trailing_bytes: int = _positive(64 * MIB)
-    trailing_age: float = 0.0  # seconds; 0.0 means no limit
+    trailing_age: float = 0.0  # The log keeps applied entries for at most this many seconds. 0.0 means no limit.
 
-    apply_chunk_entries: int = _positive(2048)  # committed entries per Ready
+    apply_chunk_entries: int = _positive(2048)  # One `Ready` has at most this many committed entries.
     apply_chunk_bytes: int = _positive(4 * MIB)
-    apply_window_entries: int = _positive(16384)  # committed entries that the state machine has received but not applied yet
+    apply_window_entries: int = _positive(16384)  # The state machine may hold this many committed entries that it has not applied yet.
     apply_window_bytes: int = _positive(32 * MIB)
 
     @property

@@ -34,15 +34,16 @@ from coterie.transport.logs import Log
 from coterie.transport.raft_server import ReplyHandle
 from coterie.transport.tls import Tls
 
-MAKE_ROOM_PATIENCE: Final = 1.0  # seconds
-SQUEEZE_PAUSE: Final = 0.5  # seconds between two checks while the disk lacks space
-STEP_PAUSE: Final = 0.05  # seconds between two steps of a compaction, so that it does not delay appends
-LOOK_ENTRIES: Final = 64  # check whether to compact when the log has grown by this many entries, or by LOOK_BYTES
+MAKE_ROOM_PATIENCE: Final = 1.0  # On a full disk, the Raft actor waits this many seconds for the state machine, before it removes entries.
+SQUEEZE_PAUSE: Final = 0.5  # While the disk lacks space, checks are this many seconds apart.
+STEP_PAUSE: Final = 0.05  # The steps of a compaction are this many seconds apart, so that they do not delay appends.
+LOOK_ENTRIES: Final = 64  # The manager checks whether to compact when the log has grown by this many entries, or by LOOK_BYTES.
 LOOK_BYTES: Final = 1 << 20
-CATCH_UP_PATIENCE: Final = 600.0  # seconds after its snapshot for which the log keeps the entries that a follower lacks
+CATCH_UP_PATIENCE: Final = 600.0  # For this many seconds after a follower's snapshot, the log keeps the entries that the follower lacks.
 
 NO_ROOM: Final = "this node keeps its old state, because the leader's snapshot does not fit on its disk"
-REFUSED: Final = "snapshots of hashicorp/raft refused"  # they came from a program other than go-cluster, or had the wrong form
+# This counter is for snapshots that came from a program other than go-cluster, or had the wrong form.
+REFUSED: Final = "snapshots of hashicorp/raft refused"
 
 
 class ForeignSnapshots:
@@ -125,10 +126,11 @@ class SnapshotManager:
         )
         self._age_pause, self._look_at = settings.trailing_age / MARKS_OF_AGE, 0.0
         self._asking = False
-        self._looked_at = (0, 0)  # last index and bytes at the latest check
+        self._looked_at = (0, 0)  # This holds the log's last index and bytes at the latest check.
         self._step_at: float | None = None
-        self._catching_up: dict[str, float] = {}  # {follower that got a snapshot: until when the log waits for it}
-        self._no_room = (0, "")  # the last entry of a snapshot that did not fit on the disk, and the warning
+        # This maps each follower that got a snapshot to the time until which the log waits for it.
+        self._catching_up: dict[str, float] = {}
+        self._no_room = (0, "")  # This holds the last index of a snapshot that did not fit on the disk, and the warning about it.
 
     def close(self) -> None:
         self._incoming.close()

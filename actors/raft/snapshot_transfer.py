@@ -40,11 +40,11 @@ from coterie.transport.stream import hang_up
 from coterie.transport.tls import Tls
 
 FREE_SPACE: Final = "free space on the disk"
-MOST_INCOMING: Final = 2  # snapshots at the same time; there is a limit because any Raft server can send one
-SILENCE: Final = 10.0  # seconds without data after which another snapshot may replace this one
-DECISION_PATIENCE: Final = 10.0  # seconds to wait for the actor's decision
-MOST_PIECES: Final = 16  # pieces that were received but not yet read, if a snapshot is installed while it arrives
-TAKE_PATIENCE: Final = 600.0  # seconds for the state machine to write a snapshot
+MOST_INCOMING: Final = 2  # At most this many snapshots arrive at once. The limit is needed because any Raft server can send one.
+SILENCE: Final = 10.0  # After this many seconds without data, another snapshot may replace an arriving one.
+DECISION_PATIENCE: Final = 10.0  # A transfer waits this many seconds for the Raft actor's decision.
+MOST_PIECES: Final = 16  # If a snapshot is installed while it arrives, at most this many received pieces wait to be read.
+TAKE_PATIENCE: Final = 600.0  # The state machine has this many seconds to write a snapshot.
 
 
 class SnapshotStream:
@@ -131,7 +131,7 @@ class _Transfer:
     wanted: LightFuture
     file: IO[bytes] | SnapshotStream | None = None
     heard: float = 0.0
-    unsynced: int = 0  # bytes
+    unsynced: int = 0  # This counts the bytes written since the last sync.
     lock: threading.Lock = attrs.field(factory=threading.Lock)
 
 
@@ -215,7 +215,7 @@ class Incoming:
                 return
             with transfer.lock:
                 if transfer.file is None or transfer.file.closed:
-                    return  # this snapshot was dropped in favour of another one
+                    return  # This snapshot was dropped in favour of another one.
                 transfer.heard = time.monotonic()
                 transfer.file.write(data.chunk)
                 transfer.unsynced += len(data.chunk)
@@ -240,14 +240,15 @@ class Incoming:
         """
         try:
             wanted = bool(transfer.wanted.get(timeout=DECISION_PATIENCE))
-        except Exception:  # noqa: BLE001 - the actor stops, or does not answer
+        except Exception:  # noqa: BLE001
+            # The actor is stopping, or does not answer.
             wanted = False
         if not wanted:
             self._remove(handle)
             return False
         size, room = transfer.request.size, room_in(self._directory)
         streams = (
-            size * 2 > room  # installing needs space too: LMDB uses up to three times the size of records of a kilobyte
+            size * 2 > room  # Installing needs space too. LMDB uses up to three times the size of records of a kilobyte.
             and transfer.request.snapshot_version != GO_SNAPSHOT
             and size < shutil.disk_usage(self._directory or tempfile.gettempdir()).total
         )
@@ -259,7 +260,8 @@ class Incoming:
             if sum(other.file is not None for other in self._transfers.values()) < MOST_INCOMING:
                 transfer.heard = time.monotonic()
                 if not streams:
-                    transfer.file = tempfile.TemporaryFile(dir=self._directory, prefix="snapshot-")  # noqa: SIM115 - closed by its reader
+                    # The file's reader closes it.
+                    transfer.file = tempfile.TemporaryFile(dir=self._directory, prefix="snapshot-")  # noqa: SIM115
                     return True
                 transfer.file = SnapshotStream(size)
         if transfer.file is not None:
@@ -285,7 +287,7 @@ class Incoming:
         self._remove(handle, why)
         self._count("snapshots not kept")
         self._log.error("refused a snapshot from %s: %s", transfer.request.header.id, why)
-        if not isinstance(transfer.file, SnapshotStream):  # otherwise the state machine reads the stream, and reports the error
+        if not isinstance(transfer.file, SnapshotStream):  # For a stream, the state machine reports the error when it reads.
             self._tell(handle, transfer.request, None, why)
 
     def _remove(self, handle: ReplyHandle, why: str = "its connection ended") -> None:
@@ -321,7 +323,7 @@ class Outgoing:
     ) -> None:
         self._name, self._log, self._take, self._tell, self._notes, self._tls = name, log, take, tell, notes, tls
         self._lock = threading.Lock()
-        self._latest: dict[str, SnapshotToken] = {}  # the latest token for each peer to which we are sending a snapshot
+        self._latest: dict[str, SnapshotToken] = {}  # This maps each peer to which we are sending a snapshot to its latest token.
         self._sockets: dict[str, socket.socket] = {}
         self._closed = False
 
@@ -363,7 +365,8 @@ class Outgoing:
                 self._notes.warning("%s at %s refused a snapshot: %s", peer, address, answer.error)
         except (CoterieError, DialError, AddressError, OSError, TimeoutError) as error:
             self._notes.warning("could not send a snapshot to %s at %s: %s", peer, address, error)
-        except Exception:  # noqa: BLE001 - even after a bug here, the follower must get another snapshot
+        except Exception:  # noqa: BLE001
+            # Even after a bug here, the follower must get another snapshot.
             self._notes.exception("could not send a snapshot to %s at %s", peer, address)
         with self._lock:
             token = self._latest.pop(peer)

@@ -18,16 +18,16 @@ from coterie.actors.replication.messages import ForwardedBatch
 from coterie.proto.errors import WireError
 from coterie.proto.forwarding import MAX_MEMBERS, decode_acked, decode_question, encode_acked, encode_question
 
-NEAR: Final = 2  # a member limits a topic once it has been within this many windows of the topic's end
-PAUSE: Final = 0.05  # seconds before a failed question is repeated. Also the shortest time that a question gives the leader
-PATIENCE: Final = 1.0  # seconds after which the leader answers even if members are missing, so that an error can name them
-MOST_QUESTIONS: Final = 4096  # unanswered questions that a leader holds
+NEAR: Final = 2  # A member limits a topic once it has been within this many windows of the topic's end.
+PAUSE: Final = 0.05  # A failed question is repeated after this many seconds. A question also gives the leader at least this long.
+PATIENCE: Final = 1.0  # After this many seconds, the leader answers even if members are missing, so that an error can name them.
+MOST_QUESTIONS: Final = 4096  # A leader holds at most this many unanswered questions.
 ITSELF: Final = (
     ". One of them is this node itself. If a handler publishes with acks='all' while it handles a record, it waits for itself. Publish there with tell, or with "
     "acks='quorum'"
 )
 
-Acked = Callable[[str], Mapping[str, int]]  # topic -> {member: last acknowledged seq}, as known to the leader
+Acked = Callable[[str], Mapping[str, int]]  # This function returns {member: last acknowledged seq} for a topic, as known to the leader.
 
 
 class _Member:
@@ -80,7 +80,7 @@ class Window:
             found = self._members[member] = _Member()
         for topic, seq in acks.items():
             if seq < found.acked.get(topic, 0):
-                found.near.discard(topic)  # the member has lost its disk
+                found.near.discard(topic)  # A lower position means that the member has lost its disk.
             found.acked[topic] = seq
         if stalled is not None:
             found.stalled = stalled
@@ -144,7 +144,7 @@ class _Held(NamedTuple):
     """A publish that waits for members."""
 
     seq: int
-    number: int  # makes the order unique
+    number: int  # This number makes the order unique among equal seqs.
     deadline: float
     chunk: Chunk
     place: BatchPosition
@@ -195,7 +195,7 @@ class AllAcks:
     def __init__(self, node: str, most: int) -> None:
         self._node, self._most = node, most
         self._live = frozenset({node})
-        self._groups: dict[str, list[_Group]] = {}  # by topic; the group with the present live members is last
+        self._groups: dict[str, list[_Group]] = {}  # This maps each topic to its groups. The group with the current live members is last.
         self._questions: dict[int, tuple[_Group, tuple[str, ...]]] = {}
         self._unasked: dict[_Group, None] = {}
         self._number = 0
@@ -221,13 +221,13 @@ class AllAcks:
             self._unasked[groups[-1]] = None
         group = groups[-1]
         self._number += 1
-        chunk.records = []  # free the memory; the log has them
+        chunk.records = []  # The log has the records, so their memory can be freed.
         heapq.heappush(group.held, _Held(place.last_seq, self._number, chunk.deadline, chunk, place))
         self.records += place.count
         if group.acked:
-            self._settle([group])  # all members may already have the record, if it is a duplicate
+            self._settle([group])  # All members may already have the record, if it is a duplicate.
         if place.last_seq < group.asked_seq or chunk.deadline < group.answer_by:
-            self._ask_again(group)  # the answer to the open question would arrive too late for this chunk
+            self._ask_again(group)  # The answer to the open question would arrive too late for this chunk.
 
     def set_live(self, live: frozenset[str]) -> None:
         """Set the live members that acknowledge records, and stop waiting for others."""
@@ -288,9 +288,8 @@ class AllAcks:
                 raise error
             group.heard(dict(zip(members, decode_acked(payload or b"", len(members)), strict=True)))
             self._settle([group])
-        except InvalidRequest:
-            self._give_up(group, f"the leader {leader} runs a version that cannot report which members have the record")
-        except Exception as failure:  # noqa: BLE001 - any failure is retried until the deadline, whose error then names it
+        except Exception as failure:  # noqa: BLE001
+            # Any failure is retried until the deadline, whose error then names the failure.
             group.ask_after = now + PAUSE
             group.trouble = f"the leader {leader} did not report which members have the record: {failure}"
         return True

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import contextlib
-import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from heapq import nsmallest
 from typing import Any, NamedTuple
 
 from coterie.actors.buffer.contract import ReplicationBuffer, RetentionPolicy
-from coterie.actors.errors import CoterieError, InvalidRequest, NoQuorum
+from coterie.actors.errors import CoterieError, InvalidRequest
 from coterie.actors.messages import DeleteTopics, Retention, RosterMember, SetRetention, TopicStatus
 from coterie.actors.raft.messages import Propose
-from coterie.actors.replication.formats import Formats
 from coterie.actors.replication.messages import (
     DeliveryView,
     GetDeliveryView,
@@ -38,19 +36,17 @@ AdminMessage = GetReplicationView | GetTopicEnds | DeleteTopics | SetRetention
 class Administration:
     """Answers the operator's requests. It runs in the publisher's turn.
 
-    `DeleteTopics` and `SetRetention` wait until every server of the quorum has reported that it can read such commands, and fail at their
-    deadline. Their reply is the index in the log.
+    The reply to `DeleteTopics` and `SetRetention` is the index in the log.
 
     Args:
         timeout: The timeout in seconds for commands without one.
     """
 
     def __init__(
-        self, raft: Ref[Propose], machine: StateMachine, formats: Formats, timeout: float, report: Report, part: Callable[[], PublisherPart]
+        self, raft: Ref[Propose], machine: StateMachine, timeout: float, report: Report, part: Callable[[], PublisherPart]
     ) -> None:
-        self._raft, self._machine, self._formats, self._timeout, self._report, self._part = raft, machine, formats, timeout, report, part
+        self._raft, self._machine, self._timeout, self._report, self._part = raft, machine, timeout, report, part
         self.topology = Topology()
-        self.waiting: list[tuple[DeleteTopics | SetRetention, LightFuture, float]] = []
 
     def receive(self, message: AdminMessage, reply: LightFuture) -> None:
         if isinstance(message, GetReplicationView):
@@ -58,30 +54,17 @@ class Administration:
         elif isinstance(message, GetTopicEnds):
             reply.set(dict(self._part().known))
         else:
-            now = time.monotonic()
-            self._propose(message, reply, now + check_timeout(message.timeout, self._timeout), now)
+            self._propose(message, reply)
 
-    def retry(self, now: float) -> None:
-        waiting, self.waiting = self.waiting, []
-        for message, reply, deadline in waiting:
-            self._propose(message, reply, deadline, now)
-
-    def stop(self) -> None:
-        for _, reply, _ in self.waiting:
-            reply.fail(NoQuorum("the node is stopping; nothing was changed"))
-
-    def _propose(self, message: DeleteTopics | SetRetention, reply: LightFuture, deadline: float, now: float) -> None:
+    def _propose(self, message: DeleteTopics | SetRetention, reply: LightFuture) -> None:
         topology = self.topology
+        check_timeout(message.timeout, self._timeout)
         try:
             if not topology.leads:
                 raise topology.not_leader()
             command = topic_command(message, self._part().known, len(self._machine.retention or ()))
-            self._formats.check_topic_commands()
         except CoterieError as error:
-            if isinstance(error, NoQuorum) and now < deadline:
-                self.waiting.append((message, reply, deadline))
-            else:
-                reply.fail(error)
+            reply.fail(error)
             return
         self._raft.ask(Propose(encode_topics(command), term=topology.term), block=False).pass_to(reply)
 
@@ -125,14 +108,13 @@ class PublisherPart(NamedTuple):
     Attributes:
         known: The next sequence number of each topic.
         waiting: The number of records in the publisher's queue.
-        acked: Returns the last seq that each member has acknowledged in a topic. Only the leader knows this, `warnings` and `subscribers`.
+        acked: Returns the last seq that each member has acknowledged in a topic. Only the leader knows this and `subscribers`.
     """
 
     known: Mapping[str, int]
     waiting: int
     counters: dict[str, int]
     acked: Callable[[str], dict[str, int]] = lambda topic: {}
-    warnings: tuple[str, ...] = ()
     subscribers: tuple[Any, ...] = ()
 
 
@@ -179,13 +161,13 @@ class Report:
                 applied,
                 part.waiting,
                 {name: part.counters.get(name, 0) + found.counters.get(name, 0) for name in {**part.counters, **found.counters}},
-                (*_stalled(members), *map(warning_kinds.OLD_VERSION, part.warnings), *found.warnings),
+                (*_stalled(members), *found.warnings),
                 roster,
                 found.failing,
                 found.dead_letters,
                 left_out,
             )
-            with contextlib.suppress(Exception):  # the caller may have given up and resolved the future itself
+            with contextlib.suppress(Exception):  # The caller may have given up and resolved the future itself.
                 reply.set(view)
 
         gather([delivery, *members]).on_done(complete)

@@ -40,15 +40,15 @@ from coterie.actors.runtime import LightFuture, Ref
 from coterie.proto.command import COMMANDS_TOPIC
 from coterie.proto.raft_messages import LogEntry
 
-MOST_MOVED: Final = 1000  # topics whose metrics are updated in one tick
+MOST_MOVED: Final = 1000  # One tick updates the metrics of at most this many topics.
 
 
 # The Raft actor delivers a limited number of entries before it waits for an `EntriesApplied`. The publisher sends that message long
 # before this limit, unless the buffer writer is far behind. So a slow disk slows the cluster down instead of filling this node's memory.
 TELL_ENTRIES: Final = 1024
 TELL_BYTES: Final = 4 << 20
-MOST_UNSTORED: Final = 256 << 20  # bytes of batches that the buffer writer has not stored yet
-MOST_UNSTORED_BATCHES: Final = 8192  # small batches cost several times their bytes
+MOST_UNSTORED: Final = 256 << 20  # At most this many bytes of batches may wait for the buffer writer to store them.
+MOST_UNSTORED_BATCHES: Final = 8192  # The number of waiting batches is limited too, since small batches cost several times their bytes.
 
 
 class Collaborators(NamedTuple):
@@ -57,11 +57,11 @@ class Collaborators(NamedTuple):
     raft: Ref[Propose | AnnounceCommit | EntriesApplied]
     writer: Ref[Changes | MakeSafe | Restore | RestoreRoster]
     delivery: Ref[NewBatches | Restored | Topology | GetDeliveryView | AcksWanted]
-    commands: Mapping[str, Ref[NewBatches | Restored | Topology]]  # by the topic of their commands
+    commands: Mapping[str, Ref[NewBatches | Restored | Topology]]  # The key is the topic of an actor's commands.
     subscribers: Subscribers
     leaders: LeaderLink
-    skip: Callable[[int, float], bytes] | None = None  # `state.commands.skip_command`
-    want_acks: Callable[[], object] = lambda: None  # sends `AcksWanted` to other members
+    skip: Callable[[int, float], bytes] | None = None  # The node passes `state.codec.skip_command` here.
+    want_acks: Callable[[], object] = lambda: None  # This callback sends `AcksWanted` to other members.
 
 
 class AppliedEntries:
@@ -101,13 +101,14 @@ class Applier:
         self._delivery, self._commands = neighbours.delivery, neighbours.commands
         self.receivers: list[Ref[Restored | Topology]] = [self._delivery, *self._commands.values()]
         self.applied = AppliedEntries()
-        self.known = known  # next seq of each topic, from the log and from a leader's stream
+        self.known = known  # This maps each topic to its next seq, as known from the log and from a leader's stream.
         self._untold_entries = self._untold_bytes = 0
         self._unstored_bytes = self._unstored_batches = 0
         self._held_applied: int | None = None
-        self.moved = dict.fromkeys(self.known, 0)  # topics that changed since the last tick, and how many records were committed
-        self._counting: list[tuple[CommandsUpTo, LightFuture]] = []  # without an answer
-        self._horizon = machine.applied[0]  # see `AwaitHorizon`
+        # This maps each topic that changed since the last tick to its number of newly committed records.
+        self.moved = dict.fromkeys(self.known, 0)
+        self._counting: list[tuple[CommandsUpTo, LightFuture]] = []  # These requests have no answer yet.
+        self._horizon = machine.applied[0]  # `AwaitHorizon` explains the horizon.
         self._awaiting: list[tuple[AwaitHorizon, LightFuture]] = []
 
     def pass_on(self) -> dict[str, int]:
@@ -126,7 +127,7 @@ class Applier:
             self._unstored_batches += len(fresh)
             for topic, next_seq in changes.next_seqs.items():
                 self.known[topic] = max(next_seq, self.known.get(topic, 0))
-        changes.fresh = []  # the writer does not need the decoded records, and may be far behind
+        changes.fresh = []  # The writer does not need the decoded records, and may be far behind.
         # The writer must get all changes in order, even those without a new record. The state machine hands out each change only once.
         # Suppose that we skipped the changes of an entry that only raises the retention. The next changes would store a later applied
         # index, so no restart would apply that entry again. This node would go on removing records that the cluster has promised to
@@ -231,7 +232,7 @@ class Applier:
             self._awaiting.append((message, reply))
 
     def _advance(self, horizon: int) -> None:
-        if horizon <= self._horizon:  # a new leader's stream, or the log after a stream, may begin further back
+        if horizon <= self._horizon:  # A new leader's stream, or the log after a stream, may begin further back.
             return
         self._horizon = horizon
         if self._awaiting:
@@ -243,4 +244,4 @@ class Applier:
         for _, reply in self._awaiting:
             reply.fail(NoQuorum("the node is stopping; nothing was read", reason="stopping"))
         for _, reply in self._counting:
-            reply.fail(NotLeader())  # the caller tries another node
+            reply.fail(NotLeader())  # This error makes the caller try another node.

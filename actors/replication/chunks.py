@@ -38,9 +38,11 @@ class BatchPosition(NamedTuple):
     """
 
     topic: str
-    index: int  # type: ignore[assignment]  # the Raft index; tuple.index() is never wanted here
+    # This field holds the Raft index. It hides `tuple.index()`, which no caller needs.
+    index: int  # type: ignore[assignment]
     first_seq: int
-    count: int  # type: ignore[assignment]  # tuple.count() is never wanted here
+    # This field hides `tuple.count()`, which no caller needs.
+    count: int  # type: ignore[assignment]
     duplicates: Duplicates | None
 
     @property
@@ -83,7 +85,6 @@ class Chunk:
         sent_at: When the chunk was first sent to a leader on another node, 0.0 before that.
         refused: Whether a leader has refused the chunk.
         forced: See `ProposeCommands`. Such chunks get a log entry of their own.
-        newer: See `ProposeCommands`. Such chunks are forwarded apart from others.
         told: A handler waits for these records, see `actors/pending_publishes.py`. They keep their place until they are committed.
         maybe_logged: The chunk is sent again, although it may already be in the log.
         settled: The callers have their answer. The records may still enter the log.
@@ -94,7 +95,6 @@ class Chunk:
         "deadline",
         "forced",
         "maybe_logged",
-        "newer",
         "order",
         "queued_at",
         "records",
@@ -109,7 +109,7 @@ class Chunk:
         "topic",
     )
 
-    whole = False  # whether its records must stay together
+    whole = False  # This is true if the chunk's records must stay together.
     ticket: Ticket | None = None
 
     def __init__(
@@ -122,7 +122,7 @@ class Chunk:
         self.queued_at = time.monotonic()
         self.sent_at = 0.0
         self.timeout: float | None = None
-        self.refused = self.maybe_logged = self.settled = self.forced = self.newer = self.told = False
+        self.refused = self.maybe_logged = self.settled = self.forced = self.told = False
 
     @property
     def repeatable(self) -> bool:
@@ -166,11 +166,12 @@ class Chunk:
             for reply, (known, entry) in zip(replies, place.each(), strict=True):
                 lost += not _resolve(reply, Published(topic, known, entry))
         else:
-            for reply in replies:  # this loop runs for every record, so it is written for speed
+            for reply in replies:  # This loop runs for every record, so it is written for speed.
                 if reply is not None:
                     try:
                         reply.set(Published(topic, seq, index))
-                    except Exception:  # noqa: BLE001 - an error in one caller's future or callback must not keep the answers from the other callers
+                    except Exception:  # noqa: BLE001
+                        # An error in one caller's future or callback must not keep the answers from the other callers.
                         lost += 1
                 seq += 1
         self._count_lost(lost)
@@ -327,7 +328,8 @@ def _resolve(reply: Any, value: Published | PublishedMany) -> bool:
     try:
         if reply is not None:
             reply.set(value)
-    except Exception:  # noqa: BLE001 - the future and its callbacks belong to the caller
+    except Exception:  # noqa: BLE001
+        # The future and its callbacks belong to the caller, and may raise anything.
         return False
     return True
 

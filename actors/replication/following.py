@@ -20,9 +20,9 @@ from coterie.actors.replication.messages import LinkClosed, StreamedBatches, Top
 from coterie.actors.runtime import Actor, Crash
 from coterie.proto.command import STATE_TOPIC
 
-MAX_UNSTORED: Final = 64 << 20  # bytes of batches that a member has received, but not stored
-BATCH_BYTES: Final = 1024  # memory that a batch takes besides its data
-STORE_PAUSE: Final = 0.05  # seconds between two checks whether the buffer has stored them
+MAX_UNSTORED: Final = 64 << 20  # A member may hold this many bytes of batches that it has received but not stored.
+BATCH_BYTES: Final = 1024  # A batch takes this many bytes of memory besides its data.
+STORE_PAUSE: Final = 0.05  # The member checks at this interval, in seconds, whether the buffer has stored those batches.
 
 # open(leader_id, {topic: next seq}, on_batches, on_closed) returns the stream, or None if the leader can't be reached now.
 # It must not block. The stream's own thread calls the callbacks, and `on_batches` may block it. It also gets the horizon.
@@ -38,7 +38,7 @@ class FollowHub:
     def __init__(self, buffer: ReplicationBuffer, state: BufferState) -> None:
         self._buffer = buffer
         self._ends = {topic: stored.next_seq for topic, stored in state.topics.items() if stored.next_seq}
-        self._applied = state.applied[0]  # `_ends` covers the log up to this entry
+        self._applied = state.applied[0]  # `_ends` covers the log up to this index.
         self._changed = threading.Condition()
         self._streams: set[FollowStream] = set()
 
@@ -46,7 +46,7 @@ class FollowHub:
         """Return a stream that begins at `cursors`, {topic: next seq}.
 
         Topics that are not in `cursors` begin with their first record. The commands of the shared state are only sent if `cursors` has
-        their topic. Earlier versions would give them to the application's handler.
+        their topic.
         """
         with self._changed:
             stream = FollowStream(self._buffer, self._changed, self._ends, cursors, self._closed)
@@ -102,10 +102,10 @@ class FollowStream:
         on_close: Callable[[FollowStream], None],
     ) -> None:
         self._buffer, self._changed, self._ends, self._cursors, self._on_close = buffer, changed, ends, dict(cursors), on_close
-        # Topics with records to send, each with its own horizon. The front is removed in constant time.
+        # This maps each topic with records to send to its own horizon. An OrderedDict removes its first item in constant time.
         self._behind: OrderedDict[str, int] = OrderedDict()
-        self._applied = 0  # the horizon of all other topics
-        self._sent_commands = False  # whether the last read has reached the end of the shared state's commands
+        self._applied = 0  # All other topics have this horizon.
+        self._sent_commands = False  # This is true if the last read has reached the end of the shared state's commands.
         self.horizon = 0
         self._closed = False
 
@@ -128,13 +128,14 @@ class FollowStream:
             self._changed.wait_for(lambda: self._behind or self._applied > self.horizon or self._closed, timeout)
         found: list[StoredBatch] = []
         size = 0
-        while size < READ_BYTES:  # gRPC limits the size of a message
+        while size < READ_BYTES:  # gRPC limits the size of a message.
             with self._changed:
                 if self._closed:
                     return None
                 if not self._behind:
                     break
-                if STATE_TOPIC in self._behind and not self._sent_commands:  # they tell the member which records to keep
+                # The shared state's commands go first, since they tell the member which records to keep.
+                if STATE_TOPIC in self._behind and not self._sent_commands:
                     self._behind.move_to_end(STATE_TOPIC, last=False)
                 topic, reached = self._behind.popitem(last=False)
                 end = self._ends[topic]
@@ -148,7 +149,8 @@ class FollowStream:
             reached = applied if cursor >= end else max(reached, batches[-1].index - 1)
             with self._changed:
                 if cursor < self._ends[topic]:
-                    self._behind[topic] = reached  # also if `look_at` has added it meanwhile, unaware of the rest
+                    # This replaces any horizon that `look_at` has set meanwhile without knowing of the unsent records.
+                    self._behind[topic] = reached
         with self._changed:
             self.horizon = min((self._applied, *self._behind.values()))
         return found
@@ -165,7 +167,8 @@ class FollowStream:
         Args:
             end: The end of the topic before the read, so that no later record is skipped.
         """
-        reader = Reader(self._buffer, topic, self._cursors.get(topic, 1))  # the member sees a gap in the seq of the next batch
+        # If records were removed, the member sees the gap in the seq of the next batch.
+        reader = Reader(self._buffer, topic, self._cursors.get(topic, 1))
         found = reader.stored()
         self._cursors[topic] = reader.cursor if found else max(reader.cursor, end)
         return found
@@ -181,7 +184,7 @@ class _Unstored:
     def __init__(self, ends: Callable[[], dict[str, int]]) -> None:
         self.closed = threading.Event()
         self._ends = ends
-        self._batches: list[tuple[str, int, int]] = []  # (topic, first seq, bytes)
+        self._batches: list[tuple[str, int, int]] = []  # Each item is the (topic, first seq, bytes) of one batch.
         self._size = 0
 
     def add(self, batches: list[StoredBatch]) -> None:
@@ -208,7 +211,7 @@ class StreamFollower(Actor[Topology | LinkClosed]):
     """
 
     concern: ClassVar[str] = "following"
-    PAUSE: ClassVar[float] = 0.2  # seconds before the next attempt
+    PAUSE: ClassVar[float] = 0.2  # The next attempt to open a stream comes after this many seconds.
 
     def __init__(
         self,
@@ -245,7 +248,7 @@ class StreamFollower(Actor[Topology | LinkClosed]):
             return
         self._stream_id += 1
         me, stream_id = self.ref, self._stream_id
-        unstored = self._unstored = _Unstored(self._cursors)  # a new stream repeats what the last one has left unstored
+        unstored = self._unstored = _Unstored(self._cursors)  # A new stream repeats what the last stream has left unstored.
 
         def on_batches(batches: list[StoredBatch], horizon: int = 0) -> None:
             self._to_publisher(StreamedBatches(batches, horizon))

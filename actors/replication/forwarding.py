@@ -15,27 +15,25 @@ from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, N
 from coterie.actors.replication import spans
 from coterie.actors.replication.ack_window import AllAcks
 from coterie.actors.replication.chunks import BatchPosition, Chunk, Ticket, answer_batch
-from coterie.actors.replication.formats import too_old
 from coterie.actors.replication.message_ids import MIN_REMEMBERED_MS
 from coterie.actors.replication.messages import ForwardedBatch, ForwardReply, LinkClosed
 from coterie.actors.replication.publish_queue import Backlog, Limits, PublishQueue
 from coterie.actors.tracing import TRACING
 from coterie.proto.command import STATE_TOPIC
 from coterie.proto.errors import WireError
-from coterie.proto.formats import FORMAT_4, FORMAT_5
 from coterie.proto.forwarding import decode_answer, decode_forward, encode_forward
 from coterie.proto.record_batch import MAX_RECORDS, encode_batch
 
-MOST_BYTES: Final = 8 << 20  # in batches without an answer
-MOST_BATCHES: Final = 4  # of one topic without an answer. Later records wait, and form larger batches
-PAUSE: Final = 0.05  # seconds to wait after a refusal or a lost connection
-HOLD: Final = 0.75  # share of its remaining time for which a batch may wait on the leader. The rest is for the answer
-LAST_TRY: Final = 1.0  # seconds. A chunk that an overloaded leader refused is not sent again if less time is left
+MOST_BYTES: Final = 8 << 20  # Unanswered batches may have this many bytes in total.
+MOST_BATCHES: Final = 4  # One topic may have this many unanswered batches. Later records wait, and form larger batches.
+PAUSE: Final = 0.05  # The follower waits this many seconds after a refusal or a lost connection.
+HOLD: Final = 0.75  # A batch may wait on the leader for this share of its remaining time. The rest is for the answer.
+LAST_TRY: Final = 1.0  # A chunk that an overloaded leader refused is not sent again if fewer than this many seconds are left.
 
 # After a change of leadership, the follower waits for the former leader's answers before it sends anything to the new leader.
 # Otherwise later records could overtake a refused batch.
-DRAIN: Final = 1.0  # longest wait, in seconds since the former leader's last answer
-LAST_CHANCE: Final = 0.25  # shortest wait in seconds, for a leader that has already been silent for `DRAIN`
+DRAIN: Final = 1.0  # That wait ends this many seconds after the former leader's last answer.
+LAST_CHANCE: Final = 0.25  # The wait lasts at least this many seconds, even if the leader has already been silent for `DRAIN`.
 
 REFUSALS: Final = (NotLeader, Overloaded, NoQuorum)
 
@@ -130,16 +128,16 @@ class Forwarding:
         self._node, self._queue, self._limits, self._leaders, self._tell, self._all_acks = node, queue, limits, leaders, tell, all_acks
         self._link: Link | None = None
         self.link_id = 0
-        self.committed = 0  # the last log entry that the leader has reported as committed on this connection
+        self.committed = 0  # This is the last index that the leader has reported as committed on this connection.
         self._linked_to = ""
         self._leader_id = ""
-        self._unreachable = ""  # the leader whose connection has failed, until it answers again
-        self.older: frozenset[str] = frozenset()  # live members without format 5; a leader among them can't name the others
-        self.outdated = False  # whether to replace the connection once it is idle, since a voter gets a faster one
-        self.drained_by: float | None = None  # the end of the wait for a former leader's answers; until then, this node proposes nothing
-        self.quorum_since = 0.0  # when the latest change of leadership ends, with that wait
-        self.detection_time = 0.0  # see `Topology`
-        self._heard = 0.0  # when the leader last answered, or when a batch was sent while no other was unanswered
+        self._unreachable = ""  # This names the leader whose connection has failed, until that leader answers again.
+        self.outdated = False  # If this is true, the connection is replaced once it is idle, since a voter gets a faster one.
+        # The wait for a former leader's answers ends at this time. Until then, this node proposes nothing.
+        self.drained_by: float | None = None
+        self.quorum_since = 0.0  # The latest change of leadership, including that wait, ends at this time.
+        self.detection_time = 0.0  # A lost quorum may go unnoticed for this many seconds (see `Topology`).
+        self._heard = 0.0  # At this time, the leader last answered, or a batch was sent while no other was unanswered.
         self._open_after = 0.0
         self._next_id = 0
         self._out_bytes = 0
@@ -194,7 +192,7 @@ class Forwarding:
     def replied(self, link_id: int, forward_id: int, payload: bytes | None, error: Exception | None, now: float) -> None:
         """Process the leader's answer to a batch or a question."""
         sent = self._sent.pop(forward_id, None) if link_id == self.link_id else None
-        if sent is None:  # the answer to a question, or to a batch of an earlier connection
+        if sent is None:  # The answer is for a question, or for a batch of an earlier connection.
             self._all_acks.answered(forward_id, payload, error, self._linked_to, now)
             return
         if sent.span is not None:
@@ -211,9 +209,6 @@ class Forwarding:
             topic.refusal = error
         elif error is not None:
             failure = error if isinstance(error, CoterieError) else Indeterminate(f"the leader {self._linked_to} failed: {error}")
-            if sent.topic == STATE_TOPIC and "forward: format" in str(error) and not sent.chunks[0].forced:
-                newer = sent.chunks[0].newer
-                failure = too_old(sorted({self._linked_to, *self.older}), FORMAT_5) if newer else too_old([self._linked_to], FORMAT_4)
             for chunk in sent.chunks:
                 if chunk.told and isinstance(failure, Indeterminate):
                     topic.returned.append(chunk.again())
@@ -235,9 +230,9 @@ class Forwarding:
         if self.drained_by is None:
             self._unreachable = self._linked_to
         link, self._link, self.drained_by = self._link, None, None
-        self.quorum_since = min(self.quorum_since, now)  # the wait for a former leader may end early
+        self.quorum_since = min(self.quorum_since, now)  # The wait for a former leader may end early.
         link.close()
-        self.committed = 0  # after a restore, the next leader has another log
+        self.committed = 0  # After a restore, the next leader has another log.
         self._all_acks.link_lost()
         self._open_after = now + PAUSE
         unknown = Indeterminate(
@@ -291,7 +286,8 @@ class Forwarding:
             return False
         if topic.out >= MOST_BATCHES and not self._hides_told(backlog):
             return False
-        if self._out_bytes >= MOST_BYTES and first.topic != STATE_TOPIC:  # the leader may hold those bytes for a stuck topic
+        # The shared state is exempt, since the leader may hold those bytes for a stuck topic.
+        if self._out_bytes >= MOST_BYTES and first.topic != STATE_TOPIC:
             return False
         return not (first.refused and isinstance(topic.refusal, Overloaded) and first.deadline - now < LAST_TRY)
 
@@ -305,7 +301,7 @@ class Forwarding:
         records = chunks[0].records if len(chunks) == 1 else [record for chunk in chunks for record in chunk.records]
         wait = HOLD * (min(chunk.deadline for chunk in chunks) - now)
         told = any(chunk.told for chunk in chunks)
-        if told:  # their deadline is far away, and a refusal keeps their order
+        if told:  # The deadline of tells is far away, and a refusal keeps their order.
             wait = min(wait, self._limits.request_timeout)
         batch = encode_batch(name, int(time.time() * 1000), records).data
         data = encode_forward(
@@ -315,8 +311,7 @@ class Forwarding:
             wait,
             name == STATE_TOPIC,
             chunks[0].forced,
-            chunks[0].newer,
-            told and self._queue.all_upgraded,
+            told,
         )
         self._next_id += 1
         span = spans.forward(self._node, self._linked_to, name, chunks) if TRACING.on else None
@@ -356,7 +351,7 @@ class Forwarding:
                 chunk.fail(Indeterminate(f"the answer of the leader {self._linked_to} cannot be read: {error}"))
             return
         if first_seq:
-            self.committed = max(self.committed, index)  # before the callers continue
+            self.committed = max(self.committed, index)  # The index must be updated before the callers continue.
             count = sum(len(chunk.records) for chunk in sent.chunks)
             answer_batch(sent.chunks, BatchPosition(sent.topic, index, first_seq, count, duplicates or None), self._all_acks.hold)
             return
@@ -410,7 +405,7 @@ class Reception:
         if refusal is None:
             try:
                 self._queue.add_forwarded(
-                    topic, forward.batch.records, now + forward.wait, forward.early, ticket, forward.forced, forward.newer, forward.told
+                    topic, forward.batch.records, now + forward.wait, forward.early, ticket, forward.forced, forward.told
                 )
             except Overloaded as error:
                 refusal = error

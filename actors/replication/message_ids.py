@@ -14,7 +14,7 @@ from typing import Final
 from coterie.actors.buffer.contract import IdBlock
 from coterie.actors.errors import Overloaded
 
-DEDUPE_WINDOW: Final = 65_536  # message ids that format 1 remembers
+DEDUPE_WINDOW: Final = 65_536  # Format 1 remembers this many message ids.
 
 
 def dedupe_key(topic: str, message_id: str) -> bytes:
@@ -29,12 +29,12 @@ def dedupe_key(topic: str, message_id: str) -> bytes:
 # Message ids are remembered for at least this time, in milliseconds of log time, and at least this many of them.
 MIN_REMEMBERED_MS: Final = 60_000
 MIN_REMEMBERED_IDS: Final = 65_536
-MAX_REMEMBERED_IDS: Final = 1 << 23  # publishes with an id are refused above this number of remembered ids, which take about 320 MB
-GENERATIONS_PER_WINDOW: Final = 4  # each generation spans at least a quarter of MIN_REMEMBERED_MS and of MIN_REMEMBERED_IDS
-CHUNKS: Final = 1 << 14  # buckets in the hash table of a generation
+MAX_REMEMBERED_IDS: Final = 1 << 23  # Above this number of remembered ids, which take about 320 MB, publishes with an id are refused.
+GENERATIONS_PER_WINDOW: Final = 4  # Each generation spans at least a quarter of MIN_REMEMBERED_MS and of MIN_REMEMBERED_IDS.
+CHUNKS: Final = 1 << 14  # The hash table of a generation has this many buckets.
 
 
-_ROW = struct.Struct(">16sQQ")  # digest of topic and id, seq, Raft index
+_ROW = struct.Struct(">16sQQ")  # A row holds the digest of topic and id, the seq, and the Raft index.
 ROW_BYTES: Final = _ROW.size
 _PLACE = struct.Struct(">QQ")
 
@@ -115,7 +115,7 @@ class MessageIds:
             chunk = generation.chunks[at]
             found = chunk.find(digest)
             while found > 0 and found % ROW_BYTES:
-                found = chunk.find(digest, found + 1)  # this match spans two fields, so continue the search
+                found = chunk.find(digest, found + 1)  # This match spans two fields, so the search continues.
             if found >= 0:
                 seq, index = _PLACE.unpack_from(chunk, found + 16)
                 return seq, index

@@ -54,18 +54,16 @@ class AcksArrived:
 
     Attributes:
         announce: `acks` is complete. The member has acknowledged nothing in other topics.
-        reads: The newest format of log entries and snapshots that the member can read. Only valid if `announce` is set.
         troubles: All problems of the member's handler. None: they have not changed.
     """
 
     node_id: str
     acks: dict[str, int]
     announce: bool = False
-    reads: int = 1
     troubles: Sequence[HandlerTrouble] | None = None
 
 
-PROMPT_ACKS: Final = 0.5  # seconds for which an `AcksWanted` lasts
+PROMPT_ACKS: Final = 0.5  # An `AcksWanted` lasts this many seconds.
 
 
 class AcksWanted:
@@ -78,7 +76,7 @@ class PeerAcks:
 
     Attributes:
         acks: The last acknowledged record of each changed topic. It can be lower than before if the member has lost its disk.
-        announce, reads: See `AcksArrived`.
+        announce: See `AcksArrived`.
         stalled: All topics on which the member's handler makes no progress. None if they have not changed.
     """
 
@@ -86,7 +84,6 @@ class PeerAcks:
     acks: dict[str, int]
     announce: bool = False
     stalled: frozenset[str] | None = None
-    reads: int = 1
 
 
 class TopicsMoved(NamedTuple):
@@ -159,7 +156,7 @@ class StreamedBatches:
     """Batches that a node outside the quorum got from the leader's stream."""
 
     batches: list[StoredBatch]
-    horizon: int = 0  # after these batches; see `AwaitHorizon`
+    horizon: int = 0  # This is the horizon after these batches (see `AwaitHorizon`).
 
 
 @attrs.define(eq=False)
@@ -167,13 +164,12 @@ class ProposeCommands:
     """From the actor of a command channel to the publisher: propose these requests.
 
     Attributes:
-        requests: [(records, timeout in seconds, forced, newer, reply)]. The records of a request stay in one batch, and share the reply.
+        requests: [(records, timeout in seconds, forced, reply)]. The records of a request stay in one batch, and share the reply.
             forced: The request frees or maintains something, and may use the disk reserve.
-            newer: The request needs format 5, and the log may have no such command yet.
     """
 
     channel: str
-    requests: list[tuple[list[Record], float, bool, bool, Any]]
+    requests: list[tuple[list[Record], float, bool, Any]]
 
 
 @attrs.define(eq=False)
@@ -184,7 +180,7 @@ class ProposeEntry:
     """
 
     term: int
-    records: dict[str, list[Record]]  # by topic
+    records: dict[str, list[Record]]  # This maps each topic to its records.
 
 
 @attrs.define(eq=False)
@@ -269,7 +265,6 @@ class Topology:
         joining: A leader has added this node to its quorum, and its log or its snapshot has not arrived yet.
         reads: The newest format that a member reads, if it lacks one of ours, according to gossip. Use `lacking`.
             It covers the other live members and the servers of the quorum, except those that run go-cluster.
-        without_cache: Those of the same members whose version has neither the cache nor broadcasts.
             No format shows that, because neither needs the log.
         voters: The rows of the quorum's servers in the roster. If gossip does not know a server, its `meta` is None and its `addr` is the
             Raft address.
@@ -285,24 +280,24 @@ class Topology:
     grpc_addr: dict[str, str] = attrs.field(factory=dict)
     mgmt_addr: dict[str, str] = attrs.field(factory=dict)
     live: frozenset[str] = frozenset()
-    silent: frozenset[str] = frozenset()  # peers that do not answer this leader's Raft requests. Raft notices that long before gossip
-    unfit: frozenset[str] = attrs.field(default=frozenset(), kw_only=True)  # live members that announce that they can't serve
-    full: frozenset[str] = attrs.field(default=frozenset(), kw_only=True)  # those of them whose disk is full
-    slow: frozenset[str] = attrs.field(default=frozenset(), kw_only=True)  # live members whose disk stays slow
-    fast: frozenset[str] = attrs.field(default=frozenset(), kw_only=True)  # live members that can serve, and whose disk is clearly faster
+    # These peers do not answer this leader's Raft requests. Raft notices that long before gossip does.
+    silent: frozenset[str] = frozenset()
+    unfit: frozenset[str] = attrs.field(default=frozenset(), kw_only=True)  # These live members announce that they can't serve.
+    full: frozenset[str] = attrs.field(default=frozenset(), kw_only=True)  # These unfit members have a full disk.
+    slow: frozenset[str] = attrs.field(default=frozenset(), kw_only=True)  # These live members have a disk that stays slow.
+    fast: frozenset[str] = attrs.field(default=frozenset(), kw_only=True)  # These live members can serve, and have a clearly faster disk.
     foreign: frozenset[str] = frozenset()
     reads: dict[str, int] = attrs.field(factory=dict)
     voters: tuple[RosterMember, ...] = ()
     makes: dict[str, bool] = attrs.field(factory=dict)
     servers: frozenset[str] = frozenset()
     raft_addr: dict[str, str] = attrs.field(factory=dict)
-    without_cache: frozenset[str] = frozenset()
     joining: bool = False
-    detection_time: float = 0.0  # seconds for which `has_quorum` may outlast the quorum
+    detection_time: float = 0.0  # `has_quorum` may stay true for this many seconds after the quorum is lost.
     founding: str = attrs.field(default="", kw_only=True)
 
     def lacking(self, form: int) -> frozenset[str]:
-        """Return the members whose version can't read a format of the log, from 5 on.
+        """Return the members whose version can't read a format of the log.
 
         A server of the quorum counts even while it is down, but not if gossip has never seen it.
         A go-cluster node never counts, because it skips our entries.
@@ -327,7 +322,7 @@ class Topology:
         A leader without a quorum steps down, and its followers forget it. That takes up to `detection_time`.
         """
         silent = [voter for voter in self.voters if voter.id in self.silent]
-        is_alone = bool(silent) and 2 * len(silent) >= len(self.voters)  # this leader is about to step down
+        is_alone = bool(silent) and 2 * len(silent) >= len(self.voters)  # A leader that is alone is about to step down.
         return bool(self.leader_id) and not (self.foreign_leader or is_alone)
 
     @property
@@ -368,7 +363,7 @@ class Topology:
         return min(present, key=lambda voter: voter in self.unfit, default=None)
 
 
-MOST_TROUBLES: Final = 100  # the most topics for which a member reports handler problems
+MOST_TROUBLES: Final = 100  # A member reports handler problems for at most this many topics.
 
 
 class HandlerTrouble(NamedTuple):
@@ -398,7 +393,7 @@ class ReplicationView:
     roster: tuple[RosterMember, ...] = ()
     failing: tuple[Failing, ...] = ()
     dead_letters: dict[str, int] = attrs.field(factory=dict)
-    left_out: int = 0  # number of topics beyond the requested limit
+    left_out: int = 0  # This counts the topics beyond the requested limit.
 
 
 @attrs.define(frozen=True)

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from itertools import islice
 from typing import Any, Final
 
-from coterie.actors.errors import IF_BUSY, CoterieError, Indeterminate, InvalidRequest, NoQuorum, Overloaded
+from coterie.actors.errors import IF_BUSY, CoterieError, Indeterminate, Overloaded
 from coterie.actors.raft.actor import SMALL
 from coterie.actors.raft.log import FORCED_TERMS
 from coterie.actors.raft.messages import (
@@ -20,23 +20,24 @@ from coterie.actors.raft.messages import (
 from coterie.actors.replication import spans
 from coterie.actors.replication.ack_window import Window
 from coterie.actors.replication.chunks import Chunk
-from coterie.actors.replication.formats import Formats
+from coterie.actors.replication.message_ids import LogClock
 from coterie.actors.replication.messages import ProposeEntry
 from coterie.actors.replication.publish_queue import Backlog, Limits, PublishQueue
 from coterie.actors.replication.spans import EntrySpans
+from coterie.actors.replication.state_machine import StateMachine
 from coterie.actors.runtime import Ref
 from coterie.actors.tracing import TRACING
 from coterie.proto.command import CHANNELS, STATE_TOPIC
-from coterie.proto.formats import FORMAT_5
 from coterie.proto.record_batch import MAX_RECORDS, Batch, encode_batch, encode_entry
 
-FORWARD_PATIENCE: Final = 30.0  # extra seconds for the commit of a forwarded batch, since its follower watches the callers' deadlines
-FEW_COMMANDS: Final = 64  # see `Proposer._gathers_state`
-COMPANY: Final = 8  # state commands in one entry, after which as many are expected again
-COMPANY_TIME: Final = 0.01  # seconds after that entry's commit for which fewer wait for the rest
-COMPANY_TIME_ALONE: Final = 0.002  # the same on the only server, whose entries cost no follower anything
-TOLD_PATIENCE: Final = 0.2  # seconds for which the tells of a handler wait for a window that stands still
-MOST_BATCHES: Final = 1024  # in one log entry
+# A forwarded batch gets this many extra seconds to commit, since its follower watches the callers' deadlines.
+FORWARD_PATIENCE: Final = 30.0
+FEW_COMMANDS: Final = 64  # `Proposer._gathers_state` may wait for more state commands while it has fewer than this many.
+COMPANY: Final = 8  # After an entry with at least this many state commands, the proposer expects 3/4 as many, up to FEW_COMMANDS.
+COMPANY_TIME: Final = 0.01  # For this many seconds after that entry's commit, a smaller number of commands waits for the rest.
+COMPANY_TIME_ALONE: Final = 0.002  # The only server waits just this many seconds, since its entries cost no follower anything.
+TOLD_PATIENCE: Final = 0.2  # The tells of a handler wait this many seconds for a window that stands still.
+MOST_BATCHES: Final = 1024  # One log entry has at most this many batches.
 
 
 class Proposal:
@@ -47,7 +48,7 @@ class Proposal:
     Attributes:
         batches: One batch for each topic.
         chunks: The chunks that each batch was made of.
-        log_time: None in format 1 of the log.
+        log_time: None if no record has a message id or headers.
         spans: The trace spans of the entry. None if it is not traced.
     """
 
@@ -92,19 +93,20 @@ class Proposer:
         raft: Ref[Propose],
         queue: PublishQueue,
         window: Window,
-        formats: Formats,
+        machine: StateMachine,
         limits: Limits,
         skip: Callable[[int, float], bytes] | None,
     ) -> None:
-        self._node, self._raft, self._queue, self._window, self._formats, self._limits = node, raft, queue, window, formats, limits
+        self._node, self._raft, self._queue, self._window, self._machine, self._limits = node, raft, queue, window, machine, limits
+        self._clock = LogClock()
         self._skip = skip
         self.proposals: dict[Proposal, None] = {}
-        self._in_flight: dict[str, int] = {}  # number of records in `proposals`, by topic
-        self._term = 0  # the term in which `proposals` were proposed
-        self._expected, self._expected_until = 0, 0.0  # see `_gathers_state`
+        self._in_flight: dict[str, int] = {}  # This maps each topic to its number of records in `proposals`.
+        self._term = 0  # `proposals` were proposed in this term.
+        self._expected, self._expected_until = 0, 0.0  # `_gathers_state` waits for this many state commands, until this time.
         self.wake_at: float | None = None
         self.alone = False
-        self._skipped_in = 0  # the last term in which this node has begun with a `SkipTo`
+        self._skipped_in = 0  # This is the last term that this node has begun with a `SkipTo`.
 
     def propose(self, term: int, idle: bool) -> bool:
         """Pack the waiting publishes into entries.
@@ -128,7 +130,7 @@ class Proposer:
                 return True
             self.proposals[proposal] = None
             if not all(batch.plain for batch in proposal.batches):
-                proposal.log_time = self._formats.log_time(proposal.began, term)
+                proposal.log_time = self._log_time(proposal.began, term)
             shared = any(batch.topic == STATE_TOPIC for batch in proposal.batches)
             data = encode_entry([batch.data for batch in proposal.batches], proposal.log_time, shared)
             wants_append, extensions = any(chunk.acks == "leader" for chunks in proposal.chunks for chunk in chunks), None
@@ -149,7 +151,7 @@ class Proposer:
     def propose_entry(self, message: ProposeEntry) -> None:
         """Pass an entry to Raft. Its sender learns the outcome from the log."""
         batches = [encode_batch(topic, int(time.time() * 1000), records).data for topic, records in message.records.items()]
-        log_time = self._formats.log_time(time.monotonic(), message.term)
+        log_time = self._log_time(time.monotonic(), message.term)
         self._raft.send(Propose(encode_entry(batches, log_time, shared=True), message, term=message.term))
 
     def _gathers_state(self) -> bool:
@@ -173,9 +175,11 @@ class Proposer:
         """Create the next entry, with one batch for each topic whose window has room."""
         proposal, budget, milliseconds = Proposal(time.monotonic()), self._limits.entry_bytes, int(time.time() * 1000)
         backlogs = list(self._queue.active.values())
-        if (state := self._queue.active.get(STATE_TOPIC)) is not None:  # first, so that many busy topics don't delay it
+        # The shared state goes first, so that many busy topics don't delay it.
+        if (state := self._queue.active.get(STATE_TOPIC)) is not None:
             backlogs.remove(state)
-            backlogs[:0] = [state] if self._shares_state() else []
+            backlogs.insert(0, state)
+            self._skip_after_restore()
         for backlog in backlogs:
             topic = backlog.topic
             in_flight = self._in_flight.get(topic, 0)
@@ -207,39 +211,18 @@ class Proposer:
             backlog.slowest = slowest, now
         return now - backlog.slowest[1] >= TOLD_PATIENCE
 
-    def _shares_state(self) -> bool:
-        """Return whether the log may get commands of the shared state.
+    def _skip_after_restore(self) -> None:
+        """Put a `SkipTo` first, if this cluster was restored or recovered.
 
-        Fails the waiting commands if a member runs an earlier version.
+        Its tokens must pass those of its predecessors before it applies another command.
         """
-        refusal = self._formats.refusal_to_share()
-        if isinstance(refusal, InvalidRequest):
-            for chunk in self._queue.remove(lambda chunk: chunk.topic == STATE_TOPIC):
-                chunk.fail(refusal)
-        refusal = refusal or self._refusal_of_tasks()
         term = self._term
-        if refusal is None and self._skip is not None and term >= FORCED_TERMS and term != self._skipped_in:
-            # This cluster was restored or recovered, so its tokens must first pass those of its predecessors.
-            if not self._formats.heard_all():
-                return False
+        if self._skip is not None and term >= FORCED_TERMS and term != self._skipped_in:
             self._skipped_in = term
-            if self._formats.all_read(FORMAT_5, also_absent=False):
-                self._queue.add_state(
-                    [self._skip(term // FORCED_TERMS, time.time())], self._limits.request_timeout, True, False, None, first=True
-                )
-        return refusal is None
+            self._queue.add_state([self._skip(term // FORCED_TERMS, time.time())], self._limits.request_timeout, True, None, first=True)
 
-    def _refusal_of_tasks(self) -> CoterieError | None:
-        """Fail the first commands for tasks if a member runs an earlier version.
-
-        Returns an error if they must wait, because a member has not reported its version yet.
-        """
-        state = self._queue.active.get(STATE_TOPIC)
-        refusal = self._formats.refusal_of_tasks() if state is not None and any(chunk.newer for chunk in state.chunks) else None
-        if isinstance(refusal, InvalidRequest):
-            for chunk in self._queue.remove(lambda chunk: chunk.newer):
-                chunk.fail(refusal)
-        return refusal if refusal is not None and (STATE_TOPIC not in self._queue.active or isinstance(refusal, NoQuorum)) else None
+    def _log_time(self, now: float, term: int) -> int:
+        return self._clock.read(now, term, self._machine.ids.time)
 
     def appended(self, message: Appended) -> None:
         """Answer the acks="leader" publishes in entries that are on this leader's disk."""
@@ -300,7 +283,7 @@ class Proposer:
             late = [chunk for chunk in chunks if self._deadline(chunk, proposal) <= now]
             self._give_up(late, unknown)
             if len(late) == len(chunks):
-                self.ended(proposal, unknown)  # later publishes must not wait for an entry that Raft may have dropped
+                self.ended(proposal, unknown)  # Later publishes must not wait for an entry that Raft may have dropped.
 
     def _deadline(self, chunk: Chunk, proposal: Proposal) -> float:
         if chunk.ticket is not None:
@@ -309,8 +292,6 @@ class Proposer:
 
     def why_waiting(self, topic: str) -> CoterieError:
         """Return the error for a publish that this leader has not proposed in time."""
-        if topic == STATE_TOPIC and (unknown := self._formats.refusal_to_share() or self._refusal_of_tasks()) is not None:
-            return unknown
         if topic == STATE_TOPIC or self._window.room(topic, self._in_flight.get(topic, 0)) > 0:
             return behind_others()
         return self._window_full(topic)

@@ -120,7 +120,7 @@ def enriched(message: Publish, data: bytes, most_headers: int = MAX_HEADERS) -> 
         check_name("message_id", message_id)
     if headers is not None:
         check_headers(headers, most_headers)
-        headers = visible(dict(headers))  # only the node sets the others
+        headers = visible(dict(headers))  # Only the node may set hidden headers.
     record = [data, message_id, headers or None] if message_id is not None or headers else data
     return record, record_size(record)
 

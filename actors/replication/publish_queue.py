@@ -47,14 +47,16 @@ from coterie.proto.command import CHANNELS, STATE_TOPIC
 from coterie.proto.errors import brief
 from coterie.proto.record_batch import CLASS_HEADER, Record, has_ids, visible
 
-OVERHEAD: Final = 8  # the most bytes that a record takes in a batch in addition to its data
-OWN_HEADERS: Final = 8  # headers that a dead letter has in addition to those of its record
-OWN_BYTES: Final = 8 << 10  # the most bytes of these headers
-LETTER_RECORDS: Final = 1024  # dead letters that are accepted although the queue is full
+OVERHEAD: Final = 8  # A record takes at most this many bytes in a batch, in addition to its data.
+OWN_HEADERS: Final = 8  # A dead letter has this many headers in addition to those of its record.
+OWN_BYTES: Final = 8 << 10  # A dead letter's own headers take at most this many bytes.
+LETTER_RECORDS: Final = 1024  # This many dead letters are accepted although the queue is full.
 LETTER_BYTES: Final = 64 << 20
-STATE_BYTES: Final = 256 << 20  # of forwarded commands for the shared state; each node admits far fewer
-SPARE_IDS: Final = 1 << 20  # message ids that forwarded batches may add beyond the limit, since the follower has already accepted them
-MAX_MANY_BYTES: Final = 30 << 20  # of a `PublishMany` with all that we add to it, so that it fits into a message between nodes
+STATE_BYTES: Final = 256 << 20  # Forwarded commands for the shared state may take this many bytes. Each node admits far fewer.
+# Forwarded batches may add this many message ids beyond the limit, since the follower has already accepted them.
+SPARE_IDS: Final = 1 << 20
+# A `PublishMany` has at most this many bytes, with all that we add, so that it fits into a message between nodes.
+MAX_MANY_BYTES: Final = 30 << 20
 
 
 @attrs.define(frozen=True)
@@ -119,7 +121,6 @@ class PublishQueue:
 
     Attributes:
         active: The topics with waiting publishes. The first topic is served next.
-        all_upgraded: Whether no member runs version 0.5.0 or earlier. Its applications would see a record's class, so records get none.
         records, bytes: The size of the queue for all topics together. Commands of the shared state don't count, so neither starves the other.
     """
 
@@ -137,7 +138,6 @@ class PublishQueue:
         self.active: dict[str, Backlog] = {}
         self._filling: list[Backlog] = []
         self._numbers = counter()
-        self.all_upgraded = True
         self.records = 0
         self.bytes = self._state_bytes = 0
 
@@ -155,7 +155,7 @@ class PublishQueue:
             record, size = enriched(message, record)
         if size > self._max_payload:
             raise too_large(topic, size, self._max_payload)
-        if (name := message.class_name) and self.all_upgraded:
+        if name := message.class_name:
             record = _with_headers(record, _class_header(name))
             size += len(CLASS_HEADER) + len(name)
         if told := bool(message.told):
@@ -198,7 +198,7 @@ class PublishQueue:
         record, size = enriched(message, message.data, MAX_HEADERS + OWN_HEADERS)
         if size > self._max_payload + OWN_BYTES:
             raise too_large(message.topic, size, self._max_payload)
-        if message.class_name and self.all_upgraded:
+        if message.class_name:
             record = _with_headers(record, {CLASS_HEADER: message.class_name})
             size = record_size(record)
         self._add_one(check_topic(message.topic), record, size, message.timeout, message.acks, reply)
@@ -207,14 +207,14 @@ class PublishQueue:
         """Queue a command. `reply` has the methods of a future. Raises Overloaded."""
         self._add_one(channel, record, record_size(record), timeout, "quorum", reply)
 
-    def add_state(self, records: list[Record], timeout: float, forced: bool, newer: bool, reply: Any, first: bool = False) -> None:
+    def add_state(self, records: list[Record], timeout: float, forced: bool, reply: Any, first: bool = False) -> None:
         """Queue commands that the actor of the shared state has admitted.
 
         Args:
             first: Put them before all waiting ones.
         """
         chunk = ManyChunk(STATE_TOPIC, time.monotonic() + timeout, "quorum")
-        chunk.replies, chunk.forced, chunk.newer = [reply], forced, newer
+        chunk.replies, chunk.forced = [reply], forced
         backlog = self._append(chunk, records, sum(map(len, records)))
         if first:
             chunk.order = -1, 0
@@ -251,7 +251,6 @@ class PublishQueue:
         early: bool,
         ticket: Ticket,
         forced: bool = False,
-        newer: bool = False,
         told: bool = False,
     ) -> None:
         """Queue a batch that a follower forwarded. Raises Overloaded.
@@ -264,7 +263,7 @@ class PublishQueue:
             self._check_ids(SPARE_IDS)
         self._check_room(topic, len(records), size, told)
         chunk = ForwardedChunk(topic, deadline, "leader" if early else "quorum")
-        chunk.ticket, chunk.forced, chunk.newer = ticket, forced, newer
+        chunk.ticket, chunk.forced = ticket, forced
         chunk.told = told
         self._append(chunk, records, size)
 
@@ -293,7 +292,7 @@ class PublishQueue:
             count, cost = len(chunk.records), chunk.size + OVERHEAD * len(chunk.records)
             if one_level and taken and (chunk.acks == "leader") != (taken[0].acks == "leader"):
                 break
-            if taken and (chunk.forced != taken[0].forced or chunk.newer != taken[0].newer):
+            if taken and chunk.forced != taken[0].forced:
                 break
             if chunk.whole:
                 if (taken and size + cost > budget) or room < min(count, window):
@@ -350,7 +349,7 @@ class PublishQueue:
         """Give bare records their classes, one for each or for all. Also return the size."""
         if not isinstance(names, list | tuple) or len(names) not in (0, 1, len(data)):
             raise InvalidRequest(f"class_names={brief(names)}: give one name for each record, or one for all")
-        if not (self.all_upgraded and any(names)):
+        if not any(names):
             return data, size
         if names.count(names[0]) == len(names):
             headers = _class_header(names[0])
@@ -411,7 +410,7 @@ class PublishQueue:
                 raise Overloaded(f"{self._state_bytes} bytes of changes of maps, locks and jobs wait on the leader", reason="queue_full")
             return
         more_records, more_bytes = (LETTER_RECORDS, LETTER_BYTES) if topic == self._dead_letters else (0, 0)
-        if told:  # the publishes that fill the queue may wait for this very handler
+        if told:  # A handler's tells get extra room, since the publishes that fill the queue may wait for this very handler.
             more_records, more_bytes = self._most_records, self._most_bytes
         if self.records + records > self._most_records + more_records or self.bytes + size > self._most_bytes + more_bytes:
             raise self._full()

@@ -21,7 +21,7 @@ class PublishRun:
 
     def __init__(self, topic: str, numbers: Sequence[int], data: Sequence[bytes], class_names: Sequence[str] = ()) -> None:
         self.topic, self.numbers, self.data = topic, numbers, data
-        self.class_names = class_names  # empty from a process of an earlier version
+        self.class_names = class_names
 
     def each(self) -> Iterator[tuple[int, Publish]]:
         """Yield the single publishes with their numbers."""

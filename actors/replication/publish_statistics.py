@@ -19,7 +19,7 @@ from coterie.actors.replication.message_ids import MIN_REMEMBERED_MS
 from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.transport.logs import Log
 
-LOG_EVERY: Final = 5.0  # seconds between log lines about failures that no caller waits for
+LOG_EVERY: Final = 5.0  # Log lines about failures that no caller waits for are this many seconds apart.
 REASONS: Final = {InvalidRequest: "invalid_request", PayloadTooLarge: "payload_too_large", NotLeader: "no_leader"}
 
 

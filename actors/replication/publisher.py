@@ -33,7 +33,6 @@ from coterie.actors.replication.applier import (
 )
 from coterie.actors.replication.chunks import BatchPosition, ForwardedChunk, answer_batch
 from coterie.actors.replication.entries import EntryReader
-from coterie.actors.replication.formats import Formats
 from coterie.actors.replication.forwarding import Forwarding, Reception
 from coterie.actors.replication.messages import (
     PROMPT_ACKS,
@@ -61,10 +60,9 @@ from coterie.actors.replication.state_machine import StateMachine
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture
 from coterie.actors.tracing import TRACING
 from coterie.proto.command import STATE_TOPIC
-from coterie.proto.formats import FORMAT_5, FORMAT_9
 from coterie.proto.forwarding import is_question
 
-TICK: Final = 0.05  # seconds between two checks of deadlines, metrics and everything else that no caller waits for
+TICK: Final = 0.05  # At this interval in seconds, the publisher checks deadlines, metrics and everything else that no caller waits for.
 
 
 PublisherMessage = (
@@ -127,26 +125,25 @@ class Publisher(Actor[PublisherMessage]):
         self._metrics = metrics or ReplicationMetrics()
         self._topology = Topology()
 
-        # From the callers to the log.
+        # These components carry publishes from the callers to the log.
         self._statistics = PublishStatistics(self._metrics, self.log)
         self._all_acks = AllAcks(node, self._limits.waiting_records)
         self._queue = PublishQueue(self._limits, self._statistics, dead_letters, self._all_acks.check_room, machine.check_id_room)
         self._window = Window(self._limits.window, machine.last_seq)
-        self.formats = Formats(node, machine)  # any thread may call its `reads_log` and `all_read`
-        self._proposer = Proposer(node, neighbours.raft, self._queue, self._window, self.formats, self._limits, neighbours.skip)
+        self._proposer = Proposer(node, neighbours.raft, self._queue, self._window, machine, self._limits, neighbours.skip)
         self._forwarding = Forwarding(node, self._queue, self._limits, neighbours.leaders, self.ref.run, self._all_acks)
         self._reception = Reception(self._queue)
         self._reports = AckReports(self._window.acked)
-        self._want_acks_at = 0.0  # when to repeat `AcksWanted`, if publishes still wait
+        self._want_acks_at = 0.0  # `AcksWanted` is repeated at this time if publishes still wait.
 
-        # From the log to delivery and the buffer.
+        # These components carry entries from the log to delivery and the buffer.
         self._reader = EntryReader(self._statistics.count, self.log)
         self._applier = Applier(machine, neighbours, self._reader, self._metrics, known if known is not None else {})
         self._tick_at: float | None = None
 
-        # Rare requests.
+        # These components serve rare requests.
         self._snapshots = Snapshots(transfer, neighbours.writer, machine, self._applier, self._committed, self.when_done)
-        self._administration = Administration(neighbours.raft, machine, self.formats, self._limits.request_timeout, report, self._part)
+        self._administration = Administration(neighbours.raft, machine, self._limits.request_timeout, report, self._part)
         self._handlers: dict[type, Callable[[Any], Any]] = {
             PublishMany: self._publish_many,
             PublishRun: self._publish_run,
@@ -188,7 +185,7 @@ class Publisher(Actor[PublisherMessage]):
                 self._refuse(1, error)
             return LATER
         if self._applier.applied.entries:
-            self._pass_on()  # other messages may refer to these entries
+            self._pass_on()  # Other messages may refer to these entries.
         handler = self._handlers.get(message.__class__)
         if handler is not None:
             return handler(message)
@@ -267,7 +264,7 @@ class Publisher(Actor[PublisherMessage]):
                 continue
             if entry.extensions is not None and TRACING.on and (span := spans.apply(self.node, entry)) is not None:
                 applied.spans[entry.index] = span
-            if own:  # the batches need no decoding
+            if own:  # The batches of this node's own proposal need no decoding.
                 placed = machine.apply(entry.index, entry.term, context.batches, None, context.log_time)
                 self._proposer.ended(context)
                 if context.awaited_on_followers:
@@ -288,7 +285,7 @@ class Publisher(Actor[PublisherMessage]):
         for proposal in message.contexts:
             if proposal.__class__ is not Proposal:
                 continue
-            if isinstance(message.error, NotLeader):  # the entry is not in the log, so its publishes go to the next leader
+            if isinstance(message.error, NotLeader):  # The entry is not in the log, so its publishes go to the next leader.
                 self._proposer.ended(proposal, message.error)
                 chunks = proposal.all_chunks()
                 self._queue.put_back(chunk for chunk in chunks if chunk.ticket is None)
@@ -322,7 +319,6 @@ class Publisher(Actor[PublisherMessage]):
         if self._reports.count:
             self._reports.heard(message.acks)
         if message.announce:
-            self.formats.heard(message.node_id, message.reads)
             self._show_subscribers()
 
     def _show_subscribers(self) -> None:
@@ -333,12 +329,7 @@ class Publisher(Actor[PublisherMessage]):
     def _set_topology(self, topology: Topology) -> None:
         before, self._topology = self._topology, topology
         self._snapshots.foreign, self._administration.topology = topology.foreign, topology
-        if topology.leader_id not in (self.node, before.leader_id):
-            self.formats.new_leadership()
-        self.formats.set_topology(topology)
         self._proposer.alone = len(topology.servers) == 1
-        self._forwarding.older = topology.lacking(FORMAT_5) & topology.live
-        self._queue.all_upgraded = not topology.lacking(FORMAT_9)
         self._forwarding.outdated |= topology.in_quorum != before.in_quorum
         self._subscribers.set_topology(topology)
         self._window.keep(self._subscribers.refs)
@@ -385,7 +376,6 @@ class Publisher(Actor[PublisherMessage]):
             or self._forwarding.busy
             or self._all_acks.records
             or self._reports.count
-            or self._administration.waiting
         )
 
     def on_start(self) -> None:
@@ -400,7 +390,6 @@ class Publisher(Actor[PublisherMessage]):
         self._queue.end_burst()
         self._forwarding.follow(self._other_leader(), now)
         self._expire(now)
-        self._administration.retry(now)
         self._applier.show_moved()
 
     def _expire(self, now: float) -> None:
@@ -413,7 +402,7 @@ class Publisher(Actor[PublisherMessage]):
         self._proposer.expire(now)
         self._forwarding.expire(now)
         if self._all_acks.records and self._topology.leads:
-            self._all_acks.look(self._window.acked)  # the acknowledgements may have arrived before the commit
+            self._all_acks.look(self._window.acked)  # The acknowledgements may have arrived before the commit.
         self._all_acks.expire(now)
         self._reports.expire(now)
 
@@ -444,9 +433,9 @@ class Publisher(Actor[PublisherMessage]):
     # -- rare requests --------------------------------------------------------------------------------------------------------
 
     def _propose_commands(self, message: ProposeCommands) -> None:
-        for records, timeout, forced, newer, reply in message.requests:
+        for records, timeout, forced, reply in message.requests:
             if message.channel == STATE_TOPIC:
-                self._queue.add_state(records, timeout, forced, newer, reply)
+                self._queue.add_state(records, timeout, forced, reply)
                 continue
             try:
                 self._queue.add_command(message.channel, records[0], timeout, reply)
@@ -457,7 +446,7 @@ class Publisher(Actor[PublisherMessage]):
         part = PublisherPart(self._applier.known, self._queue.records, dict(self._statistics.counters))
         if not self._topology.leads:
             return part
-        return part._replace(acked=self._window.acked, warnings=self.formats.warnings(), subscribers=tuple(self._subscribers.refs.values()))
+        return part._replace(acked=self._window.acked, subscribers=tuple(self._subscribers.refs.values()))
 
     # -- the end --------------------------------------------------------------------------------------------------------------
 
@@ -465,12 +454,11 @@ class Publisher(Actor[PublisherMessage]):
         if self._applier.applied.entries:
             self._pass_on()
         self._snapshots.stop()
-        self._administration.stop()
         self._queue.end_burst()
         not_done = NoQuorum("the node is stopping; the publish was not carried out", reason="stopping")
         unknown = Indeterminate("the node stopped before the outcome was known: the publish may or may not take effect")
         for proposal in list(self._proposer.proposals):
-            self._proposer.fail(proposal, unknown)  # first, because tells return to the queue
+            self._proposer.fail(proposal, unknown)  # The proposals fail first, because their tells return to the queue.
         for chunk in self._queue.remove(lambda _: True):
             chunk.fail(not_done if chunk.ticket is None else self._topology.not_leader())
         for chunk in self._forwarding.stop():

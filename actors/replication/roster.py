@@ -30,7 +30,7 @@ class Roster:
         rows = {row.id: row for row in decode_document(document)} if document is not None else {}
         self._rows.clear()
         self._rows.update(rows)
-        self._changed = document is None  # so that `take_changed` returns the document, and it is stored
+        self._changed = document is None  # Without a document, `take_changed` must return the empty roster, so that it is stored.
 
     @property
     def rows(self) -> Mapping[str, RosterRow]:

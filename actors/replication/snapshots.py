@@ -39,10 +39,10 @@ class Snapshots:
     ) -> None:
         self._transfer, self._writer, self._machine = transfer, writer, machine
         self._applier, self._apply, self._when_done = applier, apply, when_done
-        self.foreign: frozenset[str] = frozenset()  # see `Topology`
+        self.foreign: frozenset[str] = frozenset()  # This is a copy of `Topology.foreign`.
         self._installing = False
         self._held: list[Committed | StreamedBatches] = []
-        self._content: IO[bytes] | None = None  # of the snapshot that is being installed
+        self._content: IO[bytes] | None = None  # This is the content of the snapshot that is being installed.
 
     def holds(self, entries: Committed) -> bool:
         """Keep entries while an installation is under way. Returns whether one is."""
@@ -72,7 +72,7 @@ class Snapshots:
         applied, end = self._machine.applied[0], (request.index, request.term)
         if isinstance(request, InstallSnapshot):
             reply.on_done(request.content.close)
-        if request.index <= applied:  # the snapshot is not needed
+        if request.index <= applied:  # This node has already applied all that the snapshot contains.
             reply.set(True)
         elif self._installing:
             reply.fail(InvalidRequest("another snapshot is being installed"))

@@ -96,7 +96,7 @@ class StateMachine:
         self._recent_ids: dict[bytes, tuple[int, int]] = {r.message_id: (r.seq, r.index) for r in window}
         self._window_size = window_size
         self.ids = MessageIds(id_blocks)
-        self._log_time: int | None = None  # of the entry that is being applied
+        self._log_time: int | None = None  # This is the log time of the entry that is being applied.
         self._changes = Changes()
 
     def become(
@@ -265,7 +265,7 @@ def recovered(buffer: ReplicationBuffer, past: Past = lambda index: ()) -> tuple
         # Store it now, since the log entries that it was made from may be compacted later.
         buffer.write(BufferWrite(roster=roster.document()))
     machine = StateMachine(next_seqs, state.applied, state.dedupe, roster=roster, id_blocks=state.id_blocks, retention=state.retention)
-    return machine, attrs.evolve(state, id_blocks=())  # the blocks may be large, and the caller keeps the state
+    return machine, attrs.evolve(state, id_blocks=())  # The blocks are dropped, since they may be large and the caller keeps the state.
 
 
 def _roster(state: BufferState, past: Past) -> Roster:
@@ -276,6 +276,6 @@ def _roster(state: BufferState, past: Past) -> Roster:
     if state.roster is None and state.applied[0] > 0:
         for entry in past(state.applied[0]):
             if entry.kind == COMMAND and entry.data and kind_of(entry.data) == "roster":
-                with contextlib.suppress(WireError):  # every node skips it
+                with contextlib.suppress(WireError):  # Every node skips an invalid entry.
                     roster.apply(decode_command(entry.data))
     return roster

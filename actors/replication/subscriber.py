@@ -18,13 +18,13 @@ from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.runtime import Actor, Crash, Ref
 from coterie.proto.command import COMMANDS_TOPIC, STATE_TOPIC
 
-SHARE: Final = 10  # a handler that handles 1/SHARE of the window within the patience makes progress
-MOST_MEMBERS: Final = 4096  # members whose reports are kept until this node leads
-MOST_SHOWN: Final = 1000  # topics whose metrics are updated at a time
-MOST_SAID: Final = 10  # topics for which a status contains a warning of their own
-PAUSE: Final = 0.25  # seconds between two updates of the metrics
+SHARE: Final = 10  # A handler makes progress if it handles 1/SHARE of the window within the patience.
+MOST_MEMBERS: Final = 4096  # Until this node leads, it keeps the reports of at most this many members.
+MOST_SHOWN: Final = 1000  # One update of the metrics covers at most this many topics.
+MOST_SAID: Final = 10  # In a status, at most this many topics get a warning of their own.
+PAUSE: Final = 0.25  # Updates of the metrics are this many seconds apart.
 
-Ends = Callable[[], Mapping[str, int]]  # the next sequence number of each topic; any thread may call it
+Ends = Callable[[], Mapping[str, int]]  # This function returns the next sequence number of each topic. Any thread may call it.
 
 
 class MemberProgress:
@@ -47,7 +47,8 @@ class MemberProgress:
         self.acked: dict[str, int] = {}
         self.stalled: dict[str, int] = {}
         self.slow: set[str] = set()
-        self._watched: dict[str, tuple[float, int]] = {}  # topic -> (since when, the seq that counts as progress), oldest first
+        # This maps a topic to (the start of the watch, the seq that counts as progress). The oldest comes first.
+        self._watched: dict[str, tuple[float, int]] = {}
 
     def behind(self, topic: str) -> int:
         """Return how many records of the topic the member lacks."""
@@ -140,12 +141,11 @@ class Subscriber(Actor[SubscriberMessage]):
         self.peer = peer
         self._progress, self._ends, self._to_publisher, self._metrics = progress, ends, to_publisher, metrics
         self._leads = False
-        self._gets_records = True  # if not, the status names that cause, and the handler is not to blame
-        self._reads = 1
+        self._gets_records = True  # If this is false, the status names that cause, and the handler is not to blame.
         self._troubles: dict[str, HandlerTrouble] = {}
-        self._news: dict[str, int] = {}  # changes for the publisher: seq by topic
+        self._news: dict[str, int] = {}  # This maps topics to acknowledged seqs that the publisher has not been sent yet.
         self._announce = self._stalled_changed = False
-        self._unshown: dict[str, int] = {}  # changes for the metrics: newly acknowledged records by topic
+        self._unshown: dict[str, int] = {}  # This maps topics to their number of acknowledged records that the metrics don't show yet.
         self._show_at = 0.0
 
     def on_receive(self, message: SubscriberMessage) -> Any:
@@ -155,7 +155,7 @@ class Subscriber(Actor[SubscriberMessage]):
             self._show_soon(message.topics)
         elif type(message) is Topology:
             if message.leads and not self._leads:
-                self._show_soon(tuple(self._ends()))  # the metrics drop values from before this leadership
+                self._show_soon(tuple(self._ends()))  # The metrics drop values from before this leadership.
             self._leads = message.leads
             self._gets_records = self.peer not in message.unfit
             self._show_soon(tuple(self._progress.slow))
@@ -168,7 +168,7 @@ class Subscriber(Actor[SubscriberMessage]):
     def flush(self) -> None:
         if self._news or self._announce or self._stalled_changed:
             stalled = frozenset(self._progress.stalled) if self._stalled_changed else None
-            self._to_publisher(PeerAcks(self.peer, self._news, self._announce, stalled, self._reads))
+            self._to_publisher(PeerAcks(self.peer, self._news, self._announce, stalled))
             self._news, self._announce, self._stalled_changed = {}, False, False
         times = (self._show_at if self._unshown else None, self._progress.next_look())
         self.wake_at(min((when for when in times if when is not None), default=None))
@@ -198,9 +198,9 @@ class Subscriber(Actor[SubscriberMessage]):
             self._news[topic] = progress.acked.get(topic, 0)
             self._unshown[topic] += count
         if message.announce:
-            self._announce, self._reads = True, message.reads
+            self._announce = True
             if first:
-                self._show_soon(tuple(self._ends()))  # the member does not name topics of which it has no records
+                self._show_soon(tuple(self._ends()))  # The member does not name topics of which it has no records.
 
     def _show_soon(self, topics: Collection[str]) -> None:
         """Update the metrics of these topics within `PAUSE`, together with other changes."""
@@ -213,7 +213,8 @@ class Subscriber(Actor[SubscriberMessage]):
     def _show(self, now: float) -> None:
         """Update the metrics of the member's progress in changed topics."""
         progress, metrics = self._progress, self._metrics
-        for topic in list(islice(self._unshown, MOST_SHOWN)):  # the longest waiting first, so that no topic waits forever
+        # The topic that has waited longest comes first, so that no topic waits forever.
+        for topic in list(islice(self._unshown, MOST_SHOWN)):
             fresh = self._unshown.pop(topic)
             progress.watch(topic, now)
             metrics.acked(self.peer, topic, fresh, progress.acked.get(topic, 0))
@@ -250,8 +251,8 @@ class Subscribers:
     ) -> None:
         self._node, self._ends, self._window, self._patience = node, ends, window, patience
         self._to_publisher, self._metrics, self._on_crash = to_publisher, metrics, on_crash
-        self._refs: dict[str, Ref[SubscriberMessage]] = {}  # replaced, never changed, so that any thread may read it
-        self._early: dict[str, AcksArrived] = {}  # reports that arrived before this node knew that it leads
+        self._refs: dict[str, Ref[SubscriberMessage]] = {}  # This dict is replaced and never changed, so that any thread may read it.
+        self._early: dict[str, AcksArrived] = {}  # These reports arrived before this node knew that it leads.
 
     @property
     def refs(self) -> Mapping[str, Ref[SubscriberMessage]]:
@@ -289,8 +290,9 @@ class Subscribers:
         ref = self._refs.get(message.node_id)
         if ref is None and message.announce and len(self._early) < MOST_MEMBERS:
             self._early[message.node_id] = message
-            ref = self._refs.get(message.node_id)  # the subscriber may have been started since the first look-up
-        return ref is not None and ref.run(message)  # publishes may wait for these acknowledgements
+            ref = self._refs.get(message.node_id)  # The subscriber may have been started since the first look-up.
+        # The report is handled at once if possible, since publishes may wait for these acknowledgements.
+        return ref is not None and ref.run(message)
 
     def stop(self) -> None:
         refs, self._refs = self._refs, {}

@@ -25,21 +25,22 @@ from coterie.actors.runtime.futures import LightFuture
 from coterie.actors.runtime.registry import InternalEntry
 from coterie.transport.logs import Log
 
-Message = TypeVar("Message", contravariant=True)  # the messages that an actor accepts
+Message = TypeVar("Message", contravariant=True)  # This type stands for the messages that an actor accepts.
 
-LATER: Final = object()  # returned by `on_receive` if the actor resolves `reply_to` later
+LATER: Final = object()  # `on_receive` returns this value if the actor resolves `reply_to` later.
 MAX_RESTARTS: Final = 5
-RESTART_WINDOW: Final = 10.0  # seconds
-TIMER_SLACK: Final = 0.0002  # seconds that a timer may be late; `clock.for_timer` gives slightly different results for one time
+RESTART_WINDOW: Final = 10.0  # Restarts count towards MAX_RESTARTS for this many seconds.
+# A timer may be this many seconds late, since `clock.for_timer` gives slightly different results for the same time.
+TIMER_SLACK: Final = 0.0002
 
 _STOP: Final = pykka_messages._ActorStop
-_WAKE: Final = (None, None)  # an item for the inbox that only makes the actor check its timer
+_WAKE: Final = (None, None)  # This item in the inbox only makes the actor check its timer.
 
 
 def _after_fork() -> None:
     registry = pykka.ActorRegistry
     with patching("pykka.ActorRegistry", "a forked child may hang when it starts an actor"):
-        replace(registry, "_actor_refs_lock", threading.RLock())  # another thread of the parent may have held it to start an actor
+        replace(registry, "_actor_refs_lock", threading.RLock())  # Another thread of the parent may have held the lock to start an actor.
         # Our actors stay in the parent, so their references would make the child's `broadcast` and `stop_all` fail.
         registry._actor_refs[:] = [ref for ref in registry._actor_refs if not issubclass(ref.actor_class, Actor)]
 
@@ -69,7 +70,7 @@ class Ref(pykka.ActorRef[Any], Generic[Message]):
         super().__init__(actor)
         self._message_numbers = actor._actor_message_numbers
         forks.notice()
-        self._forks = forks.count  # threads do not survive a fork, so the reference is valid only in this process
+        self._forks = forks.count  # Threads do not survive a fork, so the reference is valid only in this process.
 
     @property
     def actor(self) -> Any:
@@ -98,8 +99,9 @@ class Ref(pykka.ActorRef[Any], Generic[Message]):
             return False
         next(self._message_numbers)
         self.actor_inbox.put((message, None))  # type: ignore[arg-type]
-        if self.actor_stopped.happened:  # the actor stopped in the meantime, and may not read its inbox again
-            _drain(self.actor_inbox, str(self))  # type: ignore[unreachable]  # another thread sets `happened`
+        if self.actor_stopped.happened:  # The actor may have stopped in the meantime, and may not read its inbox again.
+            # This line is reachable, because another thread sets `happened`.
+            _drain(self.actor_inbox, str(self))  # type: ignore[unreachable]
         return True
 
     def run(self, message: Message, *, may_block: bool = True) -> bool:
@@ -136,8 +138,9 @@ class Ref(pykka.ActorRef[Any], Generic[Message]):
         else:
             next(self._message_numbers)
             self.actor_inbox.put((message, reply))  # type: ignore[arg-type]
-            if self.actor_stopped.happened:  # it stopped meanwhile and may not read the inbox again
-                _drain(self.actor_inbox, str(self))  # type: ignore[unreachable]  # another thread sets `happened`
+            if self.actor_stopped.happened:  # The actor may have stopped in the meantime, and may not read its inbox again.
+                # This line is reachable, because another thread sets `happened`.
+                _drain(self.actor_inbox, str(self))  # type: ignore[unreachable]
 
     def _fork_error(self) -> RuntimeError:
         return RuntimeError(f"{self} was started before this process forked; start the cluster after the fork, in the worker process")
@@ -179,7 +182,7 @@ class Actor(pykka.ThreadingActor, Generic[Message]):
     def __init__(self, node: str = "", on_crash: Callable[[Crash], None] | None = None) -> None:
         super().__init__()
         self.actor_stopped: StopEvent = StopEvent()
-        self._actor_message_numbers = count(1)  # numbers the messages in the order in which they were sent
+        self._actor_message_numbers = count(1)  # This counter numbers the messages in the order in which they were sent.
         self._actor_ref: Ref[Message] = Ref(self)
         self._actor_node = node
         self._actor_log = Log(
@@ -189,11 +192,11 @@ class Actor(pykka.ThreadingActor, Generic[Message]):
         self._actor_started = False
         self._actor_on_crash = on_crash
         self._actor_wake_time: float | None = None
-        self._actor_turn = threading.Lock()  # held by the thread that handles messages, which is usually the actor's own
+        self._actor_turn = threading.Lock()  # The thread that handles messages holds this lock. It is usually the actor's own thread.
         self._actor_may_block = True
-        self._actor_unfinished = False  # the actor's own thread must call `flush` before it handles other messages
+        self._actor_unfinished = False  # If this is true, the actor's own thread must call `flush` before it handles other messages.
         self._actor_handled = 0
-        self._actor_asleep_until: float | None = None  # None: until the next message
+        self._actor_asleep_until: float | None = None  # None means that the actor sleeps until the next message.
         self._actor_restarts: list[float] = []
 
     @classmethod
@@ -224,7 +227,7 @@ class Actor(pykka.ThreadingActor, Generic[Message]):
         """Whether the current thread is the actor's own."""
         return threading.get_ident() == self._actor_thread.ident
 
-    if TYPE_CHECKING:  # so that mypy compares the messages of each override with those of the reference
+    if TYPE_CHECKING:  # This declaration makes mypy compare the messages of each override with those of the reference.
 
         def on_receive(self, message: Message) -> Any: ...
 
@@ -295,7 +298,8 @@ class Actor(pykka.ThreadingActor, Generic[Message]):
             with self._actor_turn:
                 self._actor_started = self._actor_guarded(self.on_start, fatal=True)
                 when = self._actor_asleep_until = self._actor_wake_time
-            while not self.actor_stopped.happened and ref._forks == forks.count:  # a green thread survives a fork
+            # A green thread survives a fork, so the loop must end in the child.
+            while not self.actor_stopped.happened and ref._forks == forks.count:
                 item = None
                 try:
                     if when is None:
@@ -309,12 +313,12 @@ class Actor(pykka.ThreadingActor, Generic[Message]):
                     if self._actor_unfinished and not self.actor_stopped.happened:
                         self._actor_unfinished = False
                         self._actor_guarded(self._actor_flush)
-                    if self.actor_stopped.happened:  # the actor crashed, perhaps while another thread handled a message
+                    if self.actor_stopped.happened:  # The actor has crashed, perhaps while another thread handled a message.
                         inbox.put(item or _WAKE)  # type: ignore[unreachable]
                     elif item is not _WAKE:
                         self._actor_guarded(self._actor_burst, item, inbox.qsize())
                     when = self._actor_asleep_until = self._actor_wake_time
-        finally:  # even if reporting a crash has failed, so that an actor without a thread never seems to be running
+        finally:  # This runs even if reporting a crash has failed, so that an actor without a thread never seems to be running.
             if ref._forks == forks.count:
                 self.actor_stopped.set()
                 _drain(self.actor_inbox, str(self))
@@ -346,7 +350,7 @@ class Actor(pykka.ThreadingActor, Generic[Message]):
             if self._actor_unfinished:
                 return False
             if self._actor_handled + 1 != next(self._actor_message_numbers) or self.actor_stopped.happened:
-                self._actor_handled += 1  # account for the number taken by next()
+                self._actor_handled += 1  # The number that `next()` has taken counts as a handled message.
                 return False
             self._actor_may_block = may_block
             self._actor_guarded(self._actor_burst, (message, reply), 0)
@@ -378,11 +382,12 @@ class Actor(pykka.ThreadingActor, Generic[Message]):
         except StorageError as error:
             reply.fail(error)
             raise
-        except Exception as error:  # noqa: BLE001 - the caller gets it
+        except Exception as error:  # noqa: BLE001
+            # The caller gets every error.
             if not isinstance(error, CoterieError):
                 self._actor_log.warning("%s failed, and the caller gets the error", type(message).__name__, exc_info=True)
             if not reply.done:
-                reply.fail(error.with_traceback(None))  # the frames in the traceback would keep the message in memory
+                reply.fail(error.with_traceback(None))  # The frames in the traceback would keep the message in memory.
         except BaseException as error:
             if not reply.done:
                 reply.fail(
@@ -402,20 +407,21 @@ class Actor(pykka.ThreadingActor, Generic[Message]):
     def _actor_guarded(self, step: Callable[..., None], *args: Any, fatal: bool = False) -> bool:
         try:
             step(*args)
-        except BaseException as error:  # noqa: BLE001 - a SystemExit in one actor must not stop the others
+        except BaseException as error:  # noqa: BLE001
+            # A SystemExit in one actor must not stop the others.
             self._actor_crashed(error, fatal or isinstance(error, StorageError))
             return False
         return True
 
     def _actor_crashed(self, error: BaseException, fatal: bool) -> None:
-        if self._actor_ref.started_before_fork:  # the actor continues in the parent, and only its green thread ends here
+        if self._actor_ref.started_before_fork:  # The actor continues in the parent, and only its green thread ends here.
             raise error
         now = time.monotonic()
         self._actor_restarts = [t for t in self._actor_restarts if now - t < RESTART_WINDOW] + [now]
         fatal = fatal or len(self._actor_restarts) > MAX_RESTARTS
         if self._actor_started or not isinstance(
             error, CoterieError
-        ):  # the code that started the actor reports a CoterieError from `on_start`
+        ):  # A CoterieError from `on_start` is not logged, since the code that started the actor reports it.
             self._actor_log.error(
                 "%s crashed and %s: %r",
                 self._actor_concern,
@@ -428,7 +434,8 @@ class Actor(pykka.ThreadingActor, Generic[Message]):
             time.sleep(0.01 * 2 ** len(self._actor_restarts))
             try:
                 self.on_restart()
-            except BaseException as second:  # noqa: BLE001 - it is logged
+            except BaseException as second:  # noqa: BLE001
+                # Any error of the restart is logged, and stops the actor.
                 self._actor_log.error("%s could not restart: %r", self._actor_concern, second, exc_info=True)
                 error, fatal = second, True
         if fatal:
@@ -441,12 +448,14 @@ class Actor(pykka.ThreadingActor, Generic[Message]):
         if fatal:
             try:
                 self.on_stop()
-            except Exception:  # noqa: BLE001 - it is logged
+            except Exception:  # noqa: BLE001
+                # Any error is logged, so that the clean-up continues.
                 self._actor_log.exception("%s could not release its resources", self._actor_concern)
-            _drain(self.actor_inbox, str(self._actor_ref))  # `on_failure` may wait for a sender
+            _drain(self.actor_inbox, str(self._actor_ref))  # The inbox is drained first, since `on_failure` may wait for a sender.
             try:
                 self.on_failure(type(error), error, error.__traceback__)
-            except Exception:  # noqa: BLE001 - it is logged
+            except Exception:  # noqa: BLE001
+                # Any error of the hook is only logged.
                 self._actor_log.exception("on_failure of %s failed", self._actor_concern)
 
     def _handle_failure(self, exception_type: Any, exception_value: Any, traceback: Any) -> None:

@@ -15,12 +15,12 @@ from typing import Any, Final, TypeVar
 
 T = TypeVar("T")
 
-MAX_TEXT: Final = 200  # characters of a number with its units
+MAX_TEXT: Final = 200  # A number with its units has at most this many characters.
 
 _WHOLE: Final = re.compile(r"[+-]?\d+(?:_\d+)*")
 _SIZE: Final = re.compile(r"(\d+(?:_\d+)*)(?:\.(\d+))?\s*([kmgtp]?)(i?)(b|bytes?)?", re.IGNORECASE)
 _SWITCHES: Final = dict.fromkeys(("true", "t", "yes", "y", "on", "1"), True) | dict.fromkeys(("false", "f", "no", "n", "off", "0"), False)
-_QUOTES: Final = ('""', "''", "“”", "‘’")  # word processors and macOS replace straight quotes
+_QUOTES: Final = ('""', "''", "“”", "‘’")  # Word processors and macOS replace straight quotes with curly ones.
 _SEPARATORS: Final = re.compile(r"[,;\s]+")
 
 
@@ -28,7 +28,7 @@ def plain(value: T) -> T:
     """Return the text of a subclass of `str`, and any other value unchanged."""
     if value.__class__ is str or not isinstance(value, str):
         return value
-    text: Any = str.__str__(value)  # `str()` would return "Topic.AUDIT" for a member of `class Topic(str, Enum)`
+    text: Any = str.__str__(value)  # `str()` would return "Topic.AUDIT" for a member of `class Topic(str, Enum)`.
     return text  # type: ignore[no-any-return]
 
 
@@ -73,7 +73,7 @@ def size(value: Any) -> int:
             return number
         raise ValueError("give a whole number of bytes, or a size such as '512MB' or '2GiB'")
     digits, fraction, prefix, binary, unit = match.groups("")
-    if prefix and not binary and not unit:  # Kubernetes reads 512M in powers of 1000, Docker and systemd in powers of 1024
+    if prefix and not binary and not unit:  # Kubernetes reads 512M in powers of 1000, but Docker and systemd read it in powers of 1024.
         written = f"{digits}{'.' if fraction else ''}{fraction}{prefix.upper()}"
         raise ValueError(f"the unit is ambiguous; give {written}B for powers of 1000, or {written}iB for powers of 1024")
     factor: int = (1024 if binary else 1000) ** " kmgtp".index(prefix.lower() or " ")
@@ -96,7 +96,8 @@ def path(value: str | bytes | os.PathLike[Any]) -> str:
     written = plain(os.fsdecode(value))
     if "\0" in written:
         return written
-    meant = os.path.expanduser(os.path.expandvars(trimmed(written)))  # noqa: PTH111 - pathlib would also rewrite "" and "./a"
+    # `pathlib` would also rewrite "" and "./a".
+    meant = os.path.expanduser(os.path.expandvars(trimmed(written)))  # noqa: PTH111
     if meant != written and os.path.lexists(written):
         warn_once(
             f"the path {written!r} exists exactly as written, so it is used instead of {meant!r}; stop the processes that use it, and move it there"
@@ -113,7 +114,8 @@ def items(text: str) -> list[str]:
     The list may have brackets and its items quotes, as in JSON.
     """
     text = trimmed(text)
-    if text.startswith("[") and text.endswith("]") and text[1:].lstrip()[0] in "\"']":  # but not an IPv6 address
+    # The quote distinguishes a list in brackets from an IPv6 address.
+    if text.startswith("[") and text.endswith("]") and text[1:].lstrip()[0] in "\"']":
         text = text[1:-1]
     return [item for item in map(trimmed, _SEPARATORS.split(text)) if item]
 
@@ -121,6 +123,6 @@ def items(text: str) -> list[str]:
 @functools.lru_cache(256)
 def warn_once(text: str) -> None:
     """Log a warning about an argument that works, but probably not as intended."""
-    from coterie.transport.logs import Log  # most commands of `coterie` need no logging
+    from coterie.transport.logs import Log  # The import is late, because most commands of `coterie` need no logging.
 
     Log("coterie.arguments").warning("%s", text)

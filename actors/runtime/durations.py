@@ -14,7 +14,7 @@ from coterie.actors.runtime.arguments import MAX_TEXT, trimmed
 
 Duration = float | str | timedelta
 
-LONGEST: Final = 1e9  # seconds (31 years); a longer timer would crash its actor
+LONGEST: Final = 1e9  # A duration has at most this many seconds (31 years). A longer timer would crash its actor.
 
 _UNITS: Final = {
     name: size
@@ -33,7 +33,7 @@ _UNITS: Final = {
 _NUMBER: Final = r"(\d+(?:_\d+)*(?:\.\d*)?|\.\d+)"
 _SECONDS: Final = re.compile(rf"{_NUMBER}(?:[eE][+-]?\d+)?")
 _PART: Final = re.compile(rf"{_NUMBER}\s*([^\W\d_]+)(?:,?\s+(?:and\s+)?)?")
-_CLOCK: Final = re.compile(r"(\d+):([0-5]\d):([0-5]\d(?:\.\d+)?)")  # the end of `str(timedelta)`
+_CLOCK: Final = re.compile(r"(\d+):([0-5]\d):([0-5]\d(?:\.\d+)?)")  # This pattern matches the end of `str(timedelta)`.
 _ISO: Final = re.compile(rf"P(?=.*\d)(?:{_NUMBER}W)?(?:{_NUMBER}D)?(?:T(?:{_NUMBER}H)?(?:{_NUMBER}M)?(?:{_NUMBER}S)?)?", re.IGNORECASE)
 _VALID: Final = "give a duration such as '1500ms', '90s', '1h30m' or '7d', or seconds (units: ns us ms s m h d w)"
 
@@ -44,7 +44,8 @@ def seconds(value: Any) -> float:
         number = value.total_seconds()
     elif isinstance(value, str):
         number = _parse(trimmed(value))
-    elif (kind := getattr(getattr(value, "dtype", None), "kind", "")) == "m":  # numpy's timedelta64, whose number is not in seconds
+    elif (kind := getattr(getattr(value, "dtype", None), "kind", "")) == "m":
+        # The value is numpy's timedelta64, whose number is not in seconds.
         number = _float(value / type(value)(1, "s"))
     elif hasattr(value, "__float__") and not isinstance(value, bool) and kind != "b":
         number = _float(value)

@@ -24,17 +24,18 @@ if TYPE_CHECKING:
 else:
     from typing import TypeVar
 
-    T = TypeVar("T")  # it has no default before Python 3.13
+    T = TypeVar("T")  # A type variable can have no default before Python 3.13.
 
 LOG = Log("coterie.future")
 
-WhenDone = Callable[["LightFuture", Callable[["LightFuture"], object]], None]  # the type of `Actor.when_done`
+WhenDone = Callable[["LightFuture", Callable[["LightFuture"], object]], None]  # This is the type of `Actor.when_done`.
 
-_waiting = threading.Lock()  # guards the waiter lists of all futures; held for a few instructions
+_waiting = threading.Lock()  # This lock guards the waiter lists of all futures. It is held for only a few instructions.
 
 
 def _after_fork() -> None:
-    global _waiting  # noqa: PLW0603 - a thread of the parent process may have held the lock
+    # A thread of the parent process may have held the lock.
+    global _waiting  # noqa: PLW0603
     _waiting = threading.Lock()
 
 
@@ -86,7 +87,8 @@ class LightFuture(pykka.Future[T]):
         """Resolve the future with what `work` returns or raises."""
         try:
             value = work()
-        except Exception as error:  # noqa: BLE001 - raised where the future is read
+        except Exception as error:  # noqa: BLE001
+            # The error is raised where the future is read.
             self.fail(error)
             raise_if_interrupted(error)
         else:
@@ -145,7 +147,7 @@ class LightFuture(pykka.Future[T]):
             notify = notifier()
             while notify is not None and (left is None or left > LONG_WAIT) and not lock.acquire(timeout=LONG_WAIT):
                 left = None if left is None else left - LONG_WAIT
-                if not notify():  # True: it wants a further notice
+                if not notify():  # `notify` returns True if it wants a further notice.
                     break
             if not (self._done or lock.acquire(timeout=-1 if left is None else max(0.0, left))):
                 raise pykka.Timeout(f"{timeout} seconds")
@@ -153,7 +155,8 @@ class LightFuture(pykka.Future[T]):
             try:
                 raise self._error.with_traceback(None)
             finally:
-                self = None  # type: ignore[assignment]  # noqa: PLW0642 - otherwise the traceback would keep this future and the callers' variables in memory
+                # The traceback would otherwise keep this future and the callers' variables in memory.
+                self = None  # type: ignore[assignment]  # noqa: PLW0642
         return self._value
 
     def __await__(self) -> Generator[Any, None, T]:
@@ -183,7 +186,7 @@ class LightFuture(pykka.Future[T]):
                 waiter()
             except Exception as error:
                 if is_interruption(error):
-                    interruption = error  # other threads may wait for the remaining callbacks
+                    interruption = error  # The interruption is raised later, since other threads may wait for the remaining callbacks.
                 else:
                     LOG.exception("a callback of a future failed")
         if interruption is not None:
@@ -216,7 +219,7 @@ def gather(futures: Sequence[LightFuture]) -> LightFuture:
     gathered = LightFuture()
     if not futures:
         gathered.set(None)
-    countdown = iter(range(len(futures) - 1, -1, -1))  # next() is atomic, so exactly one callback sees 0
+    countdown = iter(range(len(futures) - 1, -1, -1))  # `next()` is atomic, so exactly one callback sees 0.
 
     def one_more() -> None:
         if next(countdown) == 0:
@@ -234,7 +237,8 @@ def run_in_thread(name: str, work: Callable[[], Any]) -> LightFuture:
     def run() -> None:
         try:
             future.set(work())
-        except BaseException as error:  # noqa: BLE001 - raised where the future is read
+        except BaseException as error:  # noqa: BLE001
+            # The error is raised where the future is read.
             future.fail(error)
 
     forks.own_thread(name, run).start()

@@ -10,12 +10,12 @@ import math
 from typing import Final
 
 # All times are seconds.
-RECENT: Final = 10.0  # an older failure may belong to an earlier outage
-FRESH_LOOK: Final = 3.0  # the wait that a call then gets, which bridges an election
-PROBE_TIMEOUT: Final = 0.25  # for a read while the node itself does not answer
-PROBING: Final = 30.0  # until a read waits in full again, since the node may only be slower than a probe
-IGNORING: Final = 60.0  # the same for a change whose errors the application ignores
-RECONNECT_EVERY: Final = 0.2  # between two attempts to connect that calls cause
+RECENT: Final = 10.0  # A failure older than this may belong to an earlier outage.
+FRESH_LOOK: Final = 3.0  # After such an old failure, a call gets this wait, which bridges an election.
+PROBE_TIMEOUT: Final = 0.25  # A read waits only this long while the node itself does not answer.
+PROBING: Final = 30.0  # After this time, a read waits in full again, since the node may only be slower than a probe.
+IGNORING: Final = 60.0  # After this time, a change whose errors the application ignores waits in full again.
+RECONNECT_EVERY: Final = 0.2  # Attempts to connect that calls cause are at least this far apart.
 # The node may have just returned. So a refused write first waits for this share of the time since the last one, up to a limit.
 LOOK_SHARE: Final = 0.25
 LONGEST_LOOK: Final = 0.4
@@ -40,10 +40,10 @@ class Outage:
         self.cause = ""
         self.is_suspended = False
         self._counted_until = -math.inf
-        self._failing_since = 0.0  # the first of the failures that have followed each other within `RECENT`
+        self._failing_since = 0.0  # This is the time of the first of the failures that have followed each other within `RECENT`.
         self._failed_at = -math.inf
-        self._is_silent = False  # whether the latest failure was no answer of the node
-        self._long_wait_at = -math.inf  # the end of the latest wait that was longer than `FRESH_LOOK`
+        self._is_silent = False  # This is true if the latest failure was that the node did not answer.
+        self._long_wait_at = -math.inf  # The latest wait that was longer than `FRESH_LOOK` ended at this time.
         self._probing_until = -math.inf
         self._ignoring_until = -math.inf
         self._refused_at = -math.inf
@@ -70,7 +70,7 @@ class Outage:
     def answered(self, now: float) -> None:
         """Note an answer, so that the next outage gets a full wait."""
         if self.waited:
-            self._refused_at = -math.inf  # the log will probably answer too
+            self._refused_at = -math.inf  # The log will probably answer too.
         self.waited = 0.0
         self._counted_until = now
         self._failed_at = self._long_wait_at = -math.inf

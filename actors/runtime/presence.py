@@ -1,7 +1,7 @@
 """Lets a node prove that a process has died, even before the node's own start.
 
 Each process locks a file in the data directory, and the kernel frees that lock when the process ends.
-A missing file proves nothing: the process may run version 0.1.0, or may have found the disk full.
+A missing file proves nothing: the process may have found the disk full.
 """
 
 from __future__ import annotations
@@ -18,22 +18,23 @@ from typing import Final
 from coterie.actors.host_process.forks import reset_after_fork
 
 FOLDER: Final = "processes"
-STOP: Final = ("", 0)  # stands for an attempt in `note_begun` and `has_begun`: the process has begun to stop gracefully
-MARKS: Final = 256  # attempts that a file remembers. Those that outlast so many starts have recorded their start in the log
+# In `note_begun` and `has_begun`, this value replaces an attempt, and means that the process has begun to stop gracefully.
+STOP: Final = ("", 0)
+MARKS: Final = 256  # A file remembers this many attempts. An attempt that outlasts so many starts has recorded its start in the log.
 
-_held: Final[dict[str, int]] = {}  # {process: the descriptor of its file}
-_positions: Final = itertools.cycle(range(1, MARKS + 1))  # position 0 is for `STOP`
+_held: Final[dict[str, int]] = {}  # This maps each process to the descriptor of its file.
+_positions: Final = itertools.cycle(range(1, MARKS + 1))  # Position 0 is reserved for `STOP`.
 
 
 def announce(directory: Path, process: str) -> None:
     """Lock the file of this process, until it ends or calls `withdraw`."""
     path = directory / FOLDER / process
-    with contextlib.suppress(OSError):  # without the file, the items of this process end with their time to live
+    with contextlib.suppress(OSError):  # Without the file, the items of this process end with their time to live.
         if process in _held and path.exists():
             return
         withdraw(process)
         path.parent.mkdir(mode=0o700, exist_ok=True)
-        fresh = path.with_name(f".{process}")  # nobody may find the file before it is locked
+        fresh = path.with_name(f".{process}")  # The file begins under a hidden name, because nobody may find it before it is locked.
         _held[process] = os.open(fresh, os.O_CREAT | os.O_RDWR, 0o600)
         fcntl.flock(_held[process], fcntl.LOCK_EX | fcntl.LOCK_NB)
         fresh.rename(path)
@@ -65,10 +66,10 @@ def note_begun(process: str, task_id: str, token: int) -> None:
     """Leave proof that this process begins an attempt."""
     if (descriptor := _held.get(process)) is not None:
         mark = _mark(task_id, token)
-        with contextlib.suppress(OSError):  # without the proof, a death costs the task nothing
+        with contextlib.suppress(OSError):  # Without the proof, the death of this process costs the task nothing.
             if (task_id, token) == STOP:
                 os.pwrite(descriptor, mark, 0)
-                os.ftruncate(descriptor, len(mark))  # a node of version 0.3.0 compares the whole file
+                os.ftruncate(descriptor, len(mark))  # The stop replaces all other marks.
             else:
                 os.pwrite(descriptor, mark, next(_positions) * len(mark))
 
@@ -93,7 +94,7 @@ def tidy(directory: Path | None, keep: Container[str]) -> None:
 
 
 def _forget_parent() -> None:
-    for process in tuple(_held):  # a child's copy of the descriptor would keep the lock after its parent has died
+    for process in tuple(_held):  # A child's copy of the descriptor would keep the lock after its parent has died.
         withdraw(process)
 
 

@@ -12,7 +12,7 @@ from coterie.actors.runtime.futures import succeeded
 
 T = TypeVar("T")
 
-# It yields a future and gets its value or its error, or it yields the seconds of a pause.
+# A procedure yields a future and gets its value or its error, or it yields the seconds of a pause.
 Procedure = Generator[LightFuture | float, Any, T]
 
 
@@ -22,7 +22,7 @@ class Procedures:
     def __init__(self, when_done: WhenDone) -> None:
         self._when_done = when_done
         self._replies: dict[Procedure[object], LightFuture] = {}
-        self._pauses: dict[Procedure[object], float] = {}  # when each ends
+        self._pauses: dict[Procedure[object], float] = {}  # This maps each paused procedure to the time when its pause ends.
 
     def start(self, procedure: Procedure[object], reply: LightFuture) -> None:
         self._replies[procedure] = reply
@@ -42,7 +42,8 @@ class Procedures:
             procedure, reply = self._replies.popitem()
             try:
                 procedure.throw(error)
-            except Exception as raised:  # noqa: BLE001 - sent to the caller
+            except Exception as raised:  # noqa: BLE001
+                # Every error is sent to the caller.
                 reply.fail(error if isinstance(raised, StopIteration) else raised)
             else:
                 reply.fail(error)
@@ -52,7 +53,8 @@ class Procedures:
             step = procedure.send(done.get()) if done.error is None else procedure.throw(done.error)
         except StopIteration as end:
             self._replies.pop(procedure).set(end.value)
-        except Exception as error:  # noqa: BLE001 - sent to the caller, since raising it would stop the node
+        except Exception as error:  # noqa: BLE001
+            # The error is sent to the caller, since raising it would stop the node.
             self._replies.pop(procedure).fail(error)
         else:
             if isinstance(step, LightFuture):

@@ -21,7 +21,7 @@ class InternalEntry(pykka.ActorRef[Any]):
         return self._ref.ask(message, block=block, timeout=timeout)
 
     def __eq__(self, other: object) -> bool:
-        return other is self or other is self._ref  # pykka unregisters an actor by its own reference
+        return other is self or other is self._ref  # pykka unregisters an actor by the actor's own reference.
 
     def __hash__(self) -> int:
         return hash(self._ref)

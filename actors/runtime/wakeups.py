@@ -41,11 +41,11 @@ class _Wakeups:
             self._called = True
             loop = self._loop()
             if loop is not None:
-                with contextlib.suppress(RuntimeError):  # the loop is closed
+                with contextlib.suppress(RuntimeError):  # The loop may be closed.
                     loop.call_soon_threadsafe(self._wake_all)
 
     def _wake_all(self) -> None:
-        self._called = False  # first, so that a waiter that arrives from now on calls again
+        self._called = False  # The flag is cleared first, so that a waiter that arrives from now on calls the loop again.
         while self._waiters:
             waiter = self._waiters.popleft()
             if not waiter.done():
@@ -56,7 +56,7 @@ _wakeups: Final[weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, _Wakeups]] 
 
 
 class _Held(threading.local):
-    loops: set[_Wakeups] | None = None  # inside `waking_together`
+    loops: set[_Wakeups] | None = None  # This is a set only inside `waking_together`.
 
 
 _held: Final = _Held()

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from coterie.celery import worker
 from coterie.cluster import Cluster
-from coterie.state import standing
+from coterie.state import work_origin
 
 
 class Binding(NamedTuple):
@@ -32,7 +32,7 @@ class Bindings:
         key = json.dumps(binding)
         if self._map.get(key) != exchange_type:  # each connection declares its queues again
             # A worker that can't declare one of its queues would drain none of them.
-            with standing.continuing() if worker.runs_here() else contextlib.nullcontext():
+            with work_origin.continuing() if worker.runs_here() else contextlib.nullcontext():
                 self._map.put(key, exchange_type)
 
     def remove(self, binding: Binding) -> None:

@@ -23,7 +23,7 @@ from coterie.actors.host_process.frame_names import expect
 from coterie.celery import stopping, time_limits
 from coterie.celery.process import UNAVAILABLE
 from coterie.sdk.accepted import awaiting_outcomes
-from coterie.state import standing
+from coterie.state import work_origin
 
 T = TypeVar("T")
 
@@ -82,10 +82,10 @@ def in_task() -> bool:
     """Return whether the caller is a task that a worker runs, or reports for one."""
     if not _has_worker():
         return False
-    return standing.continues() or current_app.current_worker_task is not None
+    return work_origin.continues() or current_app.current_worker_task is not None
 
 
-standing.IN_TASK.append(in_task)
+work_origin.IN_TASK.append(in_task)
 
 
 def _occasion() -> _Occasion | None:
@@ -145,10 +145,10 @@ def is_outside_function() -> bool:
 
 
 def _continue(write: Callable[[], T], occasion: _Occasion) -> T:
-    shields = occasion in _OUTSIDE_FUNCTION and not standing.continues()  # a chord's callback is sent inside another write
+    shields = occasion in _OUTSIDE_FUNCTION and not work_origin.continues()  # a chord's callback is sent inside another write
     with (
         time_limits.suspended() if shields else contextlib.nullcontext(),
-        standing.continuing(),
+        work_origin.continuing(),
         awaiting_outcomes(lambda attempt: _until_taken(attempt, occasion)),
     ):
         return _until_taken(write, occasion)

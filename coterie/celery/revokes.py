@@ -21,7 +21,8 @@ from coterie.actors.errors import CoterieError, DiskFull, InvalidRequest, Overlo
 from coterie.cluster import Cluster
 from coterie.maps import Change, Put, Snapshot, Watch
 from coterie.sdk.calls.shutdown import outlast_server
-from coterie.state.commands import Delete, encode
+from coterie.state.codec import encode
+from coterie.state.commands import Delete
 from coterie.state.messages import MAX_BATCH, random_id, request_encoded
 
 LOG: Final = logging.getLogger("coterie.celery")

@@ -39,7 +39,7 @@ def actors_view(document: Document) -> RenderableType:
 
 
 def _actor_totals(actor: Document) -> str:
-    """Describe an actor's keys, timers and delays. Nodes before 0.7.0 report none."""
+    """Describe an actor's keys, timers and delays."""
     parts = []
     if actor.get("Keys") is not None:
         parts.append(f"keys: {actor['Keys']:,} stored, {actor['ActiveKeys']:,} active, {actor['StuckKeys']:,} stuck")
@@ -238,7 +238,7 @@ def _past_state(record: Document, most: int | None = None) -> str:
 
 
 def _activity_facts(document: Document) -> list[tuple[str, object]]:
-    """Return the facts that nodes before 0.8.0 don't report."""
+    """Return the revision of a key, and what it is doing."""
     facts = {
         "revision": document.get("revision"),
         "paused": document.get("paused") and f"until `{program()} actors resume`",
@@ -254,7 +254,7 @@ def _message_lines(document: Document) -> list[RenderableType]:
     table = new_table("id", "arrived", "kind", "message")
     for each in document["messages"]:
         kind = "cancelled" if each.get("cancelled") else "ask" if each["ask"] else "tell"
-        table.add_row(*map(Text, (each.get("id", "-"), format_time(each["time"]), kind, format_call(each))))
+        table.add_row(*map(Text, (each["id"], format_time(each["time"]), kind, format_call(each))))
     more = document["waiting"] - len(document["messages"])
     return [Text(), table, *([Text(f"and {more:,} more", "dim")] if more else [])]
 

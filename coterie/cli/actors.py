@@ -19,7 +19,7 @@ from coterie.cli import key_files
 from coterie.cli.answers import print_answer
 from coterie.cli.choice import Choice, NoNode
 from coterie.cli.client import Target
-from coterie.cli.cluster import fetch_figures, fetch_status, refusal
+from coterie.cli.cluster import fetch_figures, fetch_status, old_voter, refusal
 from coterie.cli.data import MAX_INPUT
 from coterie.cli.flags import OUTPUT, examples, flag, target_options
 from coterie.cli.maintenance import BUFFER_DIR
@@ -53,7 +53,7 @@ def actors(target: Target, output: str | None) -> None:
     """
     found = fetch_figures(target.require_http(AVAILABLE)).get("Actors")
     if found is None:
-        raise CommandError("the status lacks the actors, because a node is too busy or older than 0.6.0; see `coterie status`", REFUSED)
+        raise CommandError("the status lacks the actors, because a node is too busy; see `coterie status`", REFUSED)
     print_answer({"Actors": found}, "actors_view", output)
 
 
@@ -103,7 +103,7 @@ def show(target: Target, name: str, key: str | None, output: str | None) -> None
     from coterie.node.operations import actor_calls
 
     answer = _run(target, name, actor_calls.show(key))
-    if key is not None and answer["key"] is None and not answer.get("outcomes"):  # a node of 0.7.0 has no such field
+    if key is not None and answer["key"] is None and not answer.get("outcomes"):
         raise CommandError(f"actor {name}: this key has no state, timers or waiting messages; see `coterie actors keys`", REFUSED)
     if answer["key"] is None:
         del answer["key"]
@@ -222,7 +222,7 @@ def print_state(target: Target, name: str, key: str | None, show_revision: bool)
         remedy = "only a ClusterActor that has started has one, and a class with keys needs --key"
         raise CommandError(f"actor {name}: it has stored no state; {remedy}", REFUSED)
     if show_revision:
-        print_note(f"revision {answer['revision']}" if "revision" in answer else "this node knows no revisions; upgrade it to 0.8.0")
+        print_note(f"revision {answer['revision']}")
     print_bytes(state_as_json(base64.b64decode(answer["data"])) + b"\n")
 
 
@@ -315,8 +315,6 @@ def delete_actor(
         if remaining := answer.get("remaining"):
             counts = ", ".join(f"{kind}: {count:,}" for kind, count in remaining.items())
             print_note(f"other actors still need data of the key ({counts}); erase it again when those have ended")
-        if answer.get("unsearched"):
-            print_note("other actors may keep data of the key; erase it again when all nodes run 0.11.0 or later")
         if archive := answer.get("archive"):
             _note_archived_key(archive)
         return
@@ -479,17 +477,17 @@ def skip(target: Target, name: str, key: str | None, message: str | None, yes: b
 
 def _confirm_skip(name: str, shown: Document, message: str | None) -> str | None:
     """Ask if the first message is half done. Returns the id that the skip must name."""
-    first = shown["messages"][0] if shown.get("messages") and shown.get("skipsById") else None
+    first = shown["messages"][0] if shown.get("messages") and shown["skipsById"] else None
     if message is not None and first is None:
         return message  # the node refuses it, and says why
     if first is not None and message not in (None, first["id"]):  # it could become the first one, and go without a question
         raise CommandError(f"nothing was skipped: the first message is {first['id']}, not {message!r}; see `coterie actors show`", REFUSED)
-    if "skipsById" not in shown or shown.get("finishedSteps", ()) is None:  # any waiting message may be the first
+    if shown.get("finishedSteps", ()) is None:  # any waiting message may be the first
         stored = [each for each in shown.get("outcomes", ()) if each["keptBy"] == "message" and each["condition"] == "stored"]
         shown = shown | {"finishedSteps": [each["name"] or "an ask" for each in stored]}
     if shown.get("finishedSteps") or (shown.get("unfinishedSteps") and shown["running"]):
         if first is None:
-            cause = "with topics, or with nodes before 0.9.0, a skip may take another message"
+            cause = "with topics, a skip may take another message"
             remedy = "correct the cause and run `coterie actors retry`, or give --yes"
             raise CommandError(
                 f"nothing was skipped: {name!r} has a half-done message ({_steps_in(shown)}). But {cause}; {remedy}", REFUSED
@@ -515,7 +513,7 @@ def _steps_in(answer: Document) -> str:
 @target_options("15s")
 @OUTPUT
 def cancel(target: Target, name: str, key: str | None, message_id: str | None, message: str | None, output: str | None) -> None:
-    """Cancel a message of a class with strict=True or finish=True.
+    """Cancel a message of an actor.
 
     One that has begun nothing is removed. Any other gets CallCancelled, so that its method can undo its work. A repeat is safe.
     Exit code 1: it is too late, or the message is unknown.
@@ -696,13 +694,19 @@ def _run(target: Target, name: str, calls: Calls[T], steps: str = "") -> T:
 
     tell = Progress()
     counter = itertools.count()
+    is_checked = False
 
     def send(call: Call) -> Document:
+        nonlocal is_checked
         if steps and (done := next(counter)):
             tell(steps, done)
         try:
             if call.route.startswith("actor-"):
                 return _get(target, call.route, name, **call.fields)
+            # An unsupported node would ignore the fields that limit a change, such as the method of the letters to dismiss.
+            if not is_checked and (old := old_voter(target.require_http(AVAILABLE).get("/status"))):
+                raise CommandError(f"nothing was changed: {old}", REFUSED)
+            is_checked = True
             return _post(target, call.route, name, repeatable=call.is_repeatable, **call.fields)
         except CommandError as error:
             if error.code == REFUSED:

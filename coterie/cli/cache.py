@@ -25,19 +25,13 @@ def cache(context: click.Context, target: Target, output: str | None) -> None:
     """
     if context.invoked_subcommand is None:
         status = fetch_status(target.require_http("the cache is available"))
-        if old := _old_nodes(status):
-            raise CommandError(f"some nodes run a version without the cache and broadcasts; upgrade {', '.join(old)}", REFUSED)
+        if old := (status.get("Cache") or {}).get("OldNodes"):
+            from coterie.mesh.cache.messages import too_old
+
+            raise CommandError(too_old(old), REFUSED)
         if not status.get("Cache") or not status["LeaderID"] or status["AnsweredBy"] != status["LeaderID"]:
             raise CommandError("the leader has the cache, and no leader has answered; see `coterie status`", REFUSED)
         print_answer(status["Cache"] | {"Broadcasts": status.get("Broadcasts", [])}, "cache_view", output)
-
-
-def _old_nodes(status: Document) -> list[str]:
-    """Return the nodes without the cache, also if one of them has answered."""
-    if status.get("Cache"):
-        return list(status["Cache"]["OldNodes"])
-    counted = (row for row in status.get("Members") or () if row.get("State") != "failed" or row.get("Suffrage") == "voter")
-    return [row["ID"] for row in counted if row.get("Meta") and "cache" not in row["Meta"]]
 
 
 @cache.command("delete", epilog=examples("cache delete", "logins 10.1.2.3", "django :1:homepage"))

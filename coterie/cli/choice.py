@@ -120,7 +120,7 @@ class Choice(NamedTuple):
         """Return the target for a node of this machine, with that node's credentials."""
         target = target._replace(addrs=(parse_address(access.addresses[self.protocol]),), local=True)
         security = access.security
-        if security is None or any(flag.startswith("--tls-") for flag in self.typed):  # an older node tells nothing
+        if any(flag.startswith("--tls-") for flag in self.typed):
             return target._replace(tls=self._remote_tls())
         if security["tls_from_secret"]:
             return target._replace(tls=_tls_of_secret(security["secret"], security["secret_file"]))
@@ -175,15 +175,9 @@ def ask_node(directory: Path, message: Any, source: str = "--data", timeout: flo
 
 
 def _access(directory: Path, timeout: float, source: str = "--data") -> Access:
-    from coterie.actors.messages import GetAddresses
-    from coterie.node.ipc.messages import Access, GetAccess
+    from coterie.node.ipc.messages import GetAccess
 
-    try:
-        access: Access = ask_node(directory, GetAccess(), source, timeout)
-    except NoNode:
-        raise
-    except CommandError:  # an older node doesn't know the request
-        return Access(ask_node(directory, GetAddresses(), source, timeout), None)
+    access: Access = ask_node(directory, GetAccess(), source, timeout)
     return access
 
 

@@ -13,6 +13,7 @@ from typing import Any, Final, TypeVar
 
 import click
 
+from coterie import __version__
 from coterie.cli.addresses import Address, format_address
 from coterie.cli.answers import print_answer
 from coterie.cli.choice import Choice, NoNode
@@ -38,6 +39,8 @@ from coterie.cli.output import (
     warnings_in,
 )
 from coterie.proto import warning_kinds
+from coterie.proto.formats import OLDEST_PEER
+from coterie.proto.versions import release_of, unsupported
 
 T = TypeVar("T")
 
@@ -199,10 +202,19 @@ def fetch_status(target: Target) -> Document:
     return target.first_answer(ask, repeatable=True)
 
 
+def old_voter(status: Document) -> str:
+    """Return the refusal of a voter that runs an unsupported version, or ""."""
+    for member in status.get("Members") or ():
+        reads = (member.get("Meta") or {}).get("reads", "")
+        if member.get("Suffrage") == "voter" and reads.isdecimal() and int(reads) < OLDEST_PEER:
+            return unsupported(f"the node {member['ID']}", release_of(int(reads)), __version__)
+    return ""
+
+
 def fetch_figures(target: Target) -> Document:
-    """Fetch the status, and say on standard error if its figures are stale."""
+    """Fetch the status, and say on standard error if its figures are unreliable."""
     status = fetch_status(target)
-    if note := staleness(status):
+    if note := old_voter(status) or staleness(status):
         print_note(note)
     return status
 

@@ -99,7 +99,7 @@ def import_keys(target: Target, name: str, file: str, overwrite: bool, drop_rows
     except CoterieError as error:
         raise CommandError(f"import {name}: {error}", REFUSED) from None
     except OSError as error:
-        raise CommandError(f"{file!r} can't be read or copied: {error.strerror}; check the name, and the room in TMPDIR") from None
+        raise CommandError(f"{file!r} can't be read: {error.strerror}; check the name") from None
     if not (result.imported or result.kept):
         print_note("the file has no keys; check that the export has succeeded")
     if result.created:

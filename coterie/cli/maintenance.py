@@ -361,7 +361,7 @@ def _give_name(temporary: Path, file: Path, force: bool) -> None:
 
     The temporary name may remain. Raises FileExistsError if `file` exists and `force` is not set.
     """
-    from coterie.actors.disk.lmdb_env import sync_directory
+    from coterie.actors.disk.flush import sync_directory
 
     if force:
         temporary.replace(file)
@@ -432,7 +432,7 @@ def _from_node(target: Target, out: IO[bytes], allow_stale: bool) -> None:
         target._replace(addrs=tuple(ranked)).first_answer(download, repeatable=True)
     except NoAnswer as error:
         raise CommandError(f"{failures}; {error.message}", code) from None
-    print_note(failures)  # the only sign of a stale backup from a node before 0.7.0
+    print_note(failures)
 
 
 def _applied_index(target: Target, addr: Address) -> int:

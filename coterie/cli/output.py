@@ -17,8 +17,7 @@ from typing import Any, Final
 
 import click
 
-from coterie.proto.earlier_warnings import received
-from coterie.proto.status_warnings import NOTICE, WORK, Facts, StatusWarning
+from coterie.proto.status_warnings import CLUSTER, NOTICE, WARNING, WORK, Facts, StatusWarning
 from coterie.transport.escaping import escaped, escaped_json
 
 Document = dict[str, Any]
@@ -54,18 +53,18 @@ def program() -> str:
 def named(text: str) -> str:
     """Return help or a message with that name in the command lines that it suggests.
 
-    This also covers the messages of nodes, which don't know the name. Nodes before 0.3.0 write `clusterctl`.
+    This also covers the messages of nodes, which don't know the name.
     """
     if program() == "coterie":
-        return re.sub(r"(?<![\w'\"/.-])clusterctl(?=\s+[a-z-])", "coterie", text)
+        return text
     # Without a command or a flag after it, `coterie` is the library.
     call = rf"(?<![\w'\"/.-])coterie(?=\s+(?:--|(?:{'|'.join(COMMAND_NAMES)})\b))"
     return re.sub(rf"{call}|(?<=/completions/)coterie", "clusterctl", text)
 
 
-def is_celery(queue: str | None) -> bool:
-    """Return whether a queue belongs to Celery. Older nodes name no queue."""
-    return queue is not None and queue.startswith("celery:")
+def is_celery(queue: str) -> bool:
+    """Return whether a queue belongs to Celery."""
+    return queue.startswith("celery:")
 
 
 def exit_with(code: int) -> None:
@@ -187,7 +186,9 @@ def warnings_in(status: Document) -> list[StatusWarning]:
     """Return the warnings and the notices of a status."""
     keys = ("Code", "Scope", "Severity", "Text", "Detail", "Reporter", "StandsFor")
     facts = [Facts(*(record[key] for key in keys)) for record in status.get("WarningRecords") or ()]
-    return received([*(status.get("Warnings") or ()), *(status.get("Notices") or ())], facts)
+    texts = [*(status.get("Warnings") or ()), *(status.get("Notices") or ())]
+    # A node of go-cluster sends only the texts.
+    return list(map(StatusWarning, texts, facts or [Facts("", CLUSTER, WARNING, text) for text in texts]))
 
 
 def staleness(status: Document) -> str:

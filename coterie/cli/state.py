@@ -127,7 +127,7 @@ def _value_field(argument: str) -> Document:
         raise CommandError(f"{source} is not JSON: {error}") from None
     if len(compact) > MAX_VALUE:
         raise CommandError(f"the value has {len(compact)} bytes, but {too_large}", REFUSED)
-    # Nodes refuse a large request with many parts, because decoding it would stall them. Those of version 0.1.0 know only `value`.
+    # Nodes refuse a large request with many parts, because decoding it would stall them.
     many_parts = len(json.dumps(parsed)) > MAX_AS_JSON and not (isinstance(parsed, str) and parsed.isprintable())
     return {"data": base64.b64encode(compact).decode()} if many_parts else {"value": parsed}
 
@@ -198,7 +198,7 @@ def stores(target: Target, output: str | None) -> None:
     """
     found = fetch_figures(target.require_http("stores are available")).get("Stores")
     if found is None:
-        raise CommandError("the status lacks the stores, because a node is too busy or older than 0.5.0; see `coterie status`", REFUSED)
+        raise CommandError("the status lacks the stores, because a node is too busy; see `coterie status`", REFUSED)
     print_answer({"Stores": found}, "stores_view", output)
 
 

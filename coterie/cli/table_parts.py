@@ -49,7 +49,7 @@ def format_time(seconds: float | None) -> str:
 
 
 def format_call(message: Document) -> str:
-    """Describe a letter or a waiting message. Nodes before 0.8.0 name no method."""
+    """Describe a letter or a waiting message."""
     data = base64.b64decode(message["data"])
     if message.get("arguments") is not None:
         data = ", ".join(f"{each['name']}={format_value(each)}" for each in message["arguments"]).encode()

@@ -133,7 +133,7 @@ def _jobs(jobs: list[Document]) -> RenderableType:
 
 
 def _next(job: Document) -> str:
-    if job.get("Paused"):  # older nodes don't say
+    if job["Paused"]:
         return "paused"
     if not job["Processes"]:
         return "no process runs it"
@@ -159,7 +159,7 @@ def jobs_view(document: Document) -> RenderableType:
             format_time(job["LastSuccess"]),
         )
         table.add_row(name, Text(schedule), processes, _next(job), success, runs)
-        next_run = _next(job) if schedule == "always" or not job["Processes"] or job.get("Paused") else f"{schedule}, next {_next(job)}"
+        next_run = _next(job) if schedule == "always" or not job["Processes"] or job["Paused"] else f"{schedule}, next {_next(job)}"
         lines += [Text.assemble(name, f"  {next_run}, last success {success}"), Padding(runs, (0, 0, 0, 2))]
     return FirstFit(table, Group(*lines))
 
@@ -403,7 +403,7 @@ def locks_view(document: Document) -> RenderableType:
     for lock in document["locks"]:
         since, token = format_time(lock["since"]), str(lock["token"])
         waiting = ", ".join(place["node"] for place in lock["queue"])
-        timeout = f"{lock['timeout']:.10g} s" if lock.get("timeout") else ""  # nodes before 0.6.0 report none
+        timeout = f"{lock['timeout']:.10g} s" if lock["timeout"] else ""
         table.add_row(*map(Text, (lock["lock"], lock["node"], lock["process"], since, token, timeout, waiting)))
         holder = f"held by {lock['node']}, process {lock['process']}\nsince {since}, token {token}"
         holder += f", timeout {timeout}" if timeout else ""
@@ -424,9 +424,9 @@ def queues_view(document: Document) -> RenderableType:
     """Format the document of `coterie tasks`."""
     if not document["Tasks"]:
         return Text("no tasks")
-    functions = [queue for queue in document["Tasks"] if not is_celery(queue.get("Queue"))]
-    of_celery = [queue for queue in document["Tasks"] if is_celery(queue.get("Queue"))]
-    several = any(queue.get("Queue", "default") != "default" for queue in functions)  # older nodes don't say
+    functions = [queue for queue in document["Tasks"] if not is_celery(queue["Queue"])]
+    of_celery = [queue for queue in document["Tasks"] if is_celery(queue["Queue"])]
+    several = any(queue["Queue"] != "default" for queue in functions)
     tables = _queue_table("task", functions, several), _queue_table("queue", of_celery, several=False)
     return Group(*(table for table in tables if table.rows))
 
@@ -438,11 +438,11 @@ def _queue_table(heading: str, queues: list[Document], several: bool) -> Table:
     table = new_table(heading, *["queue"] * several, "waiting", "oldest", "delayed", *states, "workers")
     for queue in queues:
         progress = "" if queue.get("Progress") is None else f" ({queue['Progress']:.0%})"
-        late = queue.get("Overdue", 0) + queue.get("Frozen", 0)
+        late = queue["Overdue"] + queue["Frozen"]
         workers = Text(str(queue["Workers"]), "" if queue["Workers"] or not queue["Waiting"] else "red")
         table.add_row(
             Text(queue["Name"]),
-            *[Text(queue.get("Queue", ""))] * several,
+            *[Text(queue["Queue"])] * several,
             str(queue["Waiting"]),
             "" if queue["Oldest"] is None else str(timedelta(seconds=round(queue["Oldest"]))),
             str(queue["Delayed"]),
@@ -474,11 +474,11 @@ def tasks_view(document: Document) -> RenderableType:
 
 
 def _task_extras(task: Document) -> dict[str, str]:
-    """Return the facts that most tasks lack, and that older nodes don't tell."""
+    """Return the facts that most tasks lack."""
     progress = task.get("progress") or {}
     amount = " of ".join(f"{progress[field]:,.10g}" for field in ("done", "total") if progress.get(field) is not None)
     return {
-        "queue": "" if task.get("queue", "default") == "default" else task["queue"],
+        "queue": "" if task["queue"] == "default" else task["queue"],
         "priority": str(task.get("priority") or ""),
         "expires": format_time(task["expires"]) if task.get("expires") and not task["attempts"] else "",
         "progress": f"{amount} {progress.get('text', '')}".strip(),
@@ -501,7 +501,7 @@ def _task_time(task: Document) -> str:
 def task_view(task: Document) -> RenderableType:
     """Format the answer of GET /task."""
     label = task.get("function") if task.get("function") != task["name"] else None
-    names = [("task", label)] if is_celery(task.get("queue")) else [("task", task["name"]), ("function", label)]
+    names = [("task", label)] if is_celery(task["queue"]) else [("task", task["name"]), ("function", label)]
     rows = [
         *names,
         ("key", task["key"]),

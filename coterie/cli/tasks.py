@@ -57,8 +57,6 @@ def list_tasks(
 ) -> None:
     """List tasks, the oldest first. NAME: only those with this name."""
     answer = _get(target, "tasks", "/tasks", name=name, state=state, queue=queue, limit=limit, after=after)
-    if queue is not None and "hidden" not in answer:  # it has ignored the filter
-        raise CommandError("this node runs a version without queues; upgrade it, or ask another node", REFUSED)
     print_answer(answer, "tasks_view", output)
 
 
@@ -129,7 +127,7 @@ def _switch(target: Target, action: str, name: str | None, all: bool, output: st
     queues = _queues(target, name)
     count = _post(target, action, {"all": True} if all else {"name": name})["count"] if queues else 0
     # For Celery, the count includes names that the status hides.
-    everything = "all queues" if any(is_celery(queue.get("Queue")) for queue in queues) else _plural(count, "function")
+    everything = "all queues" if any(is_celery(queue["Queue"]) for queue in queues) else _plural(count, "function")
     print_result({"count": count}, f"{name or everything}: {action}d", output)
 
 
@@ -162,12 +160,10 @@ def _act(
 def _act_on_one(target: Target, action: str, task_id: str, force: bool, output: str | None) -> None:
     done, _, needs = ACTIONS[action]
     before = _task(target, task_id)  # a wrong id gets its explanation, and writes nothing to the log
-    if force and "priority" not in before:  # it would ignore the field
-        raise CommandError("this node runs a version without --force; upgrade it. Nothing was cancelled", REFUSED)
     count = _post(target, action, {"id": task_id, "force": True} if force else {"id": task_id})["count"]
     if not count and action == "cancel" and before["state"] in ("delayed", "waiting", "running"):
         done = "it has started already; its function was asked to stop"
-        if is_celery(before.get("queue")):
+        if is_celery(before["queue"]):
             done = "a worker holds this message, and may still run it; use Celery's revoke to stop it"
         elif force and (run := before["run"]):
             done += ", and its child process is killed after the grace period" if run["child"] else ", but its thread can't be killed"
@@ -177,7 +173,7 @@ def _act_on_one(target: Target, action: str, task_id: str, force: bool, output: 
 
 
 def _noun(queues: list[Document]) -> str:
-    return "message" if queues and all(is_celery(queue.get("Queue")) for queue in queues) else "task"
+    return "message" if queues and all(is_celery(queue["Queue"]) for queue in queues) else "task"
 
 
 def _plural(count: int, noun: str) -> str:
@@ -188,13 +184,13 @@ def _queues(target: Target, name: str | None) -> list[Document]:
     """Return all queues, or that of `name`. Raises CommandError."""
     status = fetch_status(target.require_http("tasks are available"))
     if "Tasks" not in status:
-        raise CommandError("this node runs a version without tasks; upgrade it", REFUSED)
+        raise CommandError("this node has no tasks; ask a node of coterie", REFUSED)
     # The status would show no queues, or old ones, and a command would then seem to have nothing to do.
     if not status["LeaderID"] or any(warning.facts.code == warning_kinds.STATUS_LACKS_TASKS.code for warning in warnings_in(status)):
         raise CommandError("the node doesn't know the current tasks; see coterie status, and try again")
     queues = [queue for queue in status["Tasks"] if name in (None, queue["Name"])]
     if name is not None and not queues:
-        kind = "task or queue" if any(is_celery(queue.get("Queue")) for queue in status["Tasks"]) else "task"
+        kind = "task or queue" if any(is_celery(queue["Queue"]) for queue in status["Tasks"]) else "task"
         raise CommandError(f"there is no {kind} with the name {name!r}; coterie tasks shows the names", REFUSED)
     return queues
 

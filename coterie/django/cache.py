@@ -43,7 +43,7 @@ LOG: Final = Log("coterie.django")
 DEFAULT_NAME: Final = "django"
 _ABSENT: Final = object()
 _UNLOADABLE: Final = object()
-_RAISE: Final = object()  # in place of an answer while old nodes run: a leader of 0.4.0 has keys, so none would be true
+_RAISE: Final = object()  # A call with this in place of an answer raises while the cache is off.
 _IGNORED: Final = object()  # the result of a call whose error was ignored
 
 _warnings: Final = Repeats(FAILURES_EVERY)  # for the module, since Django creates a backend for each thread
@@ -128,25 +128,25 @@ class Cache(BaseCache):
     def _key(self, key: object, version: int | None) -> bytes:
         return stored_key(self.make_and_validate_key(key, version).encode(errors="surrogatepass"))
 
-    def _call(self, call: Callable[[CacheClient], Steps[Any]], while_old: object, is_optional: bool = False) -> Any:
-        """Run a call. While old nodes keep the cache empty, answer as `DummyCache` does."""
+    def _call(self, call: Callable[[CacheClient], Steps[Any]], while_off: object, is_optional: bool = False) -> Any:
+        """Run a call. While some node keeps the cache off, answer as `DummyCache` does."""
         client = _client()
         try:
             return client.run_optional(call) if is_optional else client.run(call(client))
         except (InvalidRequest, PayloadTooLarge, ConfigError):  # mistakes, which no outage explains
             raise
         except (CoterieError, pykka.ActorDeadError) as error:
-            if isinstance(error, VersionMismatch) and while_old is not _RAISE:
+            if isinstance(error, VersionMismatch) and while_off is not _RAISE:
                 warn_once(f"Django's cache only misses: {error}")
-                return while_old
+                return while_off
             if not self._ignores_errors:
                 raise
             _warn(type(error), f"Django's cache ignores an error: {describe(error)}")
             return _IGNORED
 
-    def _change(self, call: Callable[[CacheClient], Steps[Any]], while_old: object = None, ignored: object = None) -> Any:
+    def _change(self, call: Callable[[CacheClient], Steps[Any]], while_off: object = None, ignored: object = None) -> Any:
         """Run a change. Returns `ignored` in place of an error that the options ignore."""
-        result = self._call(call, while_old, is_optional=self._ignores_errors)
+        result = self._call(call, while_off, is_optional=self._ignores_errors)
         return ignored if result is _IGNORED else result
 
     def _get(self, keys: list[object], version: int | None) -> list[object]:
@@ -223,7 +223,7 @@ class Cache(BaseCache):
     def _put(self, items: Mapping[bytes, bytes], timeout: Any) -> Collection[bytes] | None:
         """Store values. Returns the keys of too large ones, or None if it has failed."""
         ttl = self.get_backend_timeout(timeout)
-        refused: dict[bytes, str] | None = self._change(lambda client: client.put_fitting(self._name, items, ttl), while_old={})
+        refused: dict[bytes, str] | None = self._change(lambda client: client.put_fitting(self._name, items, ttl), while_off={})
         if refused is None:
             return None
         for key, reason in refused.items():
@@ -233,14 +233,14 @@ class Cache(BaseCache):
     def add(self, key: object, value: object, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> Any:
         encoded, data, ttl = self._key(key, version), _dumps(value), self.get_backend_timeout(timeout)
         try:
-            return self._change(lambda client: client.add(self._name, encoded, data, ttl), while_old=True)
+            return self._change(lambda client: client.add(self._name, encoded, data, ttl), while_off=True)
         except PayloadTooLarge as error:
             _warn((self._name, PayloadTooLarge), str(error))
             return False
 
     def touch(self, key: object, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> Any:
         ttl = self.get_backend_timeout(timeout)
-        return self._change(lambda client: client.touch(self._name, self._key(key, version), ttl), while_old=False)
+        return self._change(lambda client: client.touch(self._name, self._key(key, version), ttl), while_off=False)
 
     def incr(self, key: object, delta: Any = 1, version: int | None = None, *, ignore_key_check: bool = False) -> Any:
         encoded = self._key(key, version)
@@ -248,7 +248,7 @@ class Cache(BaseCache):
             delta = int(delta)
         try:
             if ignore_key_check:
-                return self._change(lambda client: client.incr(self._name, encoded, delta, None), while_old=delta)
+                return self._change(lambda client: client.incr(self._name, encoded, delta, None), while_off=delta)
             count = self._change(lambda client: client.incr_existing(self._name, encoded, delta), ignored=_IGNORED)
         except InvalidRequest:  # the leader adds only whole numbers of 64 bits
             count = self._change(lambda client: self._add_here(client, encoded, delta, ignore_key_check), _RAISE, ignored=_IGNORED)
@@ -280,14 +280,14 @@ class Cache(BaseCache):
                 return total
 
     def delete(self, key: object, version: int | None = None) -> Any:
-        count = self._change(lambda client: client.delete(self._name, [self._key(key, version)]), while_old=0)
+        count = self._change(lambda client: client.delete(self._name, [self._key(key, version)]), while_off=0)
         return None if count is None else bool(count)
 
     def delete_many(self, keys: Iterable[object], version: int | None = None) -> Any:
         return self._delete([self._key(key, version) for key in keys])
 
     def _delete(self, keys: list[bytes]) -> Any:
-        return self._change(lambda client: client.delete(self._name, keys), while_old=0) if keys else 0
+        return self._change(lambda client: client.delete(self._name, keys), while_off=0) if keys else 0
 
     def clear(self) -> None:
         self._change(lambda client: client.clear(self._name))

@@ -119,7 +119,7 @@ class _NamedChannel(_Channel):
             return
         now = time.monotonic()
         unread = [(data, born + self._max_age - now) for data, born in self.clear()]
-        asked = [self.hub.ask(SendToOne(self._address, data, UNLIMITED, ttl)) for data, ttl in unread if ttl > 0]
+        asked = [self.hub.link.ask(SendToOne(self._address, data, UNLIMITED, ttl), block=False) for data, ttl in unread if ttl > 0]
         try:
             for each in asked:
                 each.get(timeout=max(0.0, now + RETURN_PATIENCE - time.monotonic()))
@@ -354,7 +354,11 @@ class ChannelLayer(BaseChannelLayer):
             await resolved(process.hub.broadcast(self.name_of("process", _owner(channel)), pack((SEND, channel, data))))
             return
         try:
-            await resolved(process.hub.ask(SendToOne(self.name_of("channel", channel), data, self.get_capacity(channel), self.expiry)))
+            await resolved(
+                process.hub.link.ask(
+                    SendToOne(self.name_of("channel", channel), data, self.get_capacity(channel), self.expiry), block=False
+                )
+            )
         except Overloaded as error:
             raise ChannelFull(channel) from error
 
@@ -443,7 +447,7 @@ class ChannelLayer(BaseChannelLayer):
     async def flush(self) -> None:
         """Empty all channels and groups: those of this process at once, the others soon."""
         process = await self._process()
-        await resolved(process.hub.ask(DiscardKept(self.name_of("channel", ""))))
+        await resolved(process.hub.link.ask(DiscardKept(self.name_of("channel", "")), block=False))
         await resolved(process.hub.broadcast(self.name_of("all", ""), pack((FLUSH, process.token))))
         await _done(process.hub.caught_up())
         process.flush()

@@ -14,8 +14,8 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from coterie.actors.errors import BatchFailed, Indeterminate, describe
 from coterie.actors.host_process.patches import patching
-from coterie.durable.caller import held
-from coterie.durable.caller.held import HeldTell
+from coterie.durable.caller import deferred_tells
+from coterie.durable.caller.deferred_tells import HeldTell
 from coterie.taskqueue.tasks import deferred
 from coterie.taskqueue.tasks.deferred import Deferred
 from coterie.transport.escaping import escaped, escaping_logger
@@ -111,7 +111,7 @@ def _loss(error: BaseException | None, interruption: str, verb: str) -> str:
 
 def _send_tells(tells: list[HeldTell]) -> None:
     try:
-        held.release(tells)
+        deferred_tells.release(tells)
     finally:  # see `_send_tasks`
         for tell in tells:
             if not tell.held and not tell.stored:

@@ -24,7 +24,7 @@ from coterie.actors.orm.databases import QUERY_THREADS
 from coterie.cluster import Cluster
 from coterie.django import postponed, preloads, surroundings
 from coterie.django.options import EAGER, EAGER_PROPAGATES, SWITCHES, channel_layers, has_channel_layer, lower_keys, switch
-from coterie.durable.caller import held
+from coterie.durable.caller import deferred_tells
 from coterie.locks import Lock, Locks
 from coterie.service.functions import Functions
 from coterie.taskqueue.tasks import deferred, eager_mode
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from coterie.taskqueue.tasks.eager import EagerTasks
 
 # A child process finds its worker's cluster by the line that creates it. After a deploy, the two may run different versions of this file.
-_IDENTITY: Final = ("coterie.django.project", "project.py", 242, 2)  # as in 0.9.0
+_IDENTITY: Final = ("coterie.django.project", "project.py", 242, 2)
 
 
 class _ProjectFunctions(Functions):
@@ -168,7 +168,7 @@ class ProjectCluster(Cluster):
     def reset(self) -> None:
         """Stop, and let the next use start again with the settings of that moment."""
         deferred.drop_all(self._task_node, "its test has ended")  # the transaction of a `TestCase` outlasts each test
-        held.drop_all()
+        deferred_tells.drop_all()
         self.stop()
         self._ref = None
         self._eager = None

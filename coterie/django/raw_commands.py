@@ -1,7 +1,4 @@
-"""Translates commands of Redis for the cache, and the replies back.
-
-Where the commands of 0.5.0 can do the same atomically, a translation uses those. It then works during an upgrade too.
-"""
+"""Translates commands of Redis for the cache, and the replies back."""
 
 from __future__ import annotations
 
@@ -210,7 +207,7 @@ def _seconds_left(unit: bytes, number: int) -> float:
     if unit.endswith(b"AT"):  # the leader's clock has no date
         seconds -= time.time()
     if seconds > LONGEST:
-        _warn_of_longest_expiry()  # no error, because 0.5.0 accepts it
+        _warn_of_longest_expiry()  # Redis accepts such a time, so this is no error.
     return float(max(0, min(seconds, LONGEST)))
 
 

@@ -21,7 +21,7 @@ from coterie.actors.orm.transactions import TRANSACTIONS
 from coterie.django.options import ON_COMMIT, switch
 
 if TYPE_CHECKING:
-    from coterie.durable.caller.held import HeldTell
+    from coterie.durable.caller.deferred_tells import HeldTell
     from coterie.taskqueue.tasks.deferred import Deferred
 
 T = TypeVar("T")

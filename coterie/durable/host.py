@@ -15,7 +15,7 @@ import msgpack
 import pykka
 from pykka.messages import _ActorStop
 
-from coterie.actors.errors import AccessDenied, CoterieError, InvalidRequest, VersionMismatch, describe
+from coterie.actors.errors import AccessDenied, CoterieError, InvalidRequest, describe
 from coterie.actors.handler import HandlerActor
 from coterie.actors.handler_messages import GetTurn
 from coterie.actors.messages import RegisterHandler, Request
@@ -28,10 +28,12 @@ from coterie.durable.running.named_runner import GrantedTurn, NamedRunner
 from coterie.durable.running.tenure import LOG, Tenure
 from coterie.proto.packing import pack
 from coterie.sdk.shared.keeper import LeaveLock, Take, TaskLock
-from coterie.state.commands import Refused, decode_result
-from coterie.state.durable.commands import KEYS, UNTIL_RETRY, ActorRecord, decode_actor
+from coterie.state.codec import decode_result
+from coterie.state.commands import Refused
 from coterie.state.durable.key_queries import MAX_PAGE, decode_key_page, needs_retry
+from coterie.state.durable.messages import KEYS, UNTIL_RETRY
 from coterie.state.durable.repairs import RetryActor
+from coterie.state.durable.replies import ActorRecord, decode_actor
 from coterie.state.messages import GetDeliveryRules, StateRead, random_id, request
 from coterie.state.positions import BEGUN, PREFIX
 from coterie.topics.cluster_wide import POLL_PAUSE, RETRY_PAUSE, TTL
@@ -258,13 +260,8 @@ class ClassHost(HandlerActor):
                 raise
             except CoterieError as error:
                 if not warned:
-                    why = "all nodes are upgraded" if isinstance(error, VersionMismatch) else "the cluster answers"
-                    LOG.warning("the actor %r waits until %s: %s", self.handler_name, why, describe(error))
+                    LOG.warning("the actor %r waits until the cluster answers: %s", self.handler_name, describe(error))
                 warned = True
-                # The cluster's nodes must be upgraded before this class can run. Classes that were registered together with it start
-                # without it, since they may already exist in the cluster, and must keep running during the upgrade.
-                if isinstance(error, VersionMismatch):
-                    self._release_peers()
                 self._answer()  # The registration returns now, because a rolling upgrade may wait for this process to be ready.
                 yield from self._pause(PAUSE)
                 continue

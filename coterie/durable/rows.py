@@ -12,7 +12,7 @@ from coterie.actors.replication.publish_checks import check_name
 from coterie.durable.actor import AsyncClusterActor, ClusterActor
 from coterie.durable.call.rows import AsyncOwnRows, K, OwnRows, V
 from coterie.durable.encoding.rows import RowCodec
-from coterie.state.durable.commands import MAX_SHELVES
+from coterie.state.durable.row_values import MAX_SHELVES
 
 
 class Rows(Generic[K, V]):

@@ -11,11 +11,10 @@ from coterie.actors.quorum.topology import Observed
 from coterie.actors.replication.messages import GetTopicEnds
 from coterie.actors.runtime import LightFuture, WhenDone, run_in_thread
 from coterie.node.start import Components
-from coterie.proto.formats import FORMAT_10
 from coterie.state.durable.reports import ActorFacts, ActorMonitor, ActorReport, Backlog, Hosts, backlog_of
 from coterie.state.messages import GetActors
 
-FEW_TOPICS: Final = 1000  # another thread matches more
+FEW_TOPICS: Final = 1000  # With more topics than this, a separate thread computes the actors' backlog.
 
 
 class ActorReporter:
@@ -47,10 +46,10 @@ class ActorReporter:
                 after(run_in_thread(f"{self._observed.me}/backlog", partial(backlog_of, actors, ends)), partial(finish, actors))
 
         def finish(actors: list[ActorFacts], backlog: Backlog) -> None:
-            if not self._observed.topology.leader_id:  # no actor can store anything
+            if not self._observed.topology.leader_id:  # Without a leader, no actor can store anything.
                 self._monitor.forget()
             refuses = self._observed.raft.refuses if self._observed.topology.leads else components.fitness.signs.low_disk
-            hosts = Hosts(self._observed.topology.unfit, bool(refuses), self._observed.topology.lacking(FORMAT_10))
+            hosts = Hosts(self._observed.topology.unfit, bool(refuses))
             report = self._monitor.report(actors, backlog, time.monotonic(), time.time(), hosts)
             records = [actor.record for actor in actors if actor.record is not None]
             components.metrics.named_actors.show(report.actors or (), {actor.name: actor.calls for actor in actors}, records)

@@ -29,7 +29,7 @@ from coterie.proto.backup import BackupHeader
 from coterie.proto.raft_messages import NONVOTER, STAGING, VOTER, Configuration, Server
 from coterie.state.messages import StoreState
 
-PATIENCE: Final = 5.0  # seconds for finding a leader, and for applying what it has committed
+PATIENCE: Final = 5.0  # A backup waits this many seconds to find a leader and to apply what that leader has committed.
 INSIST: Final = "To get its stale data anyway, give --allow-stale, or ask for /backup?allow_stale=true"
 
 _SUFFRAGE: Final = {"voter": VOTER, "learner": NONVOTER, "staging": STAGING}
@@ -47,8 +47,8 @@ class Backup:
         self._insists = message.allow_stale
         self._reply = reply
         self._as_of = _iso(time.time())
-        self._committed: int | None = None  # the entry that a current backup must reach, once a leader has named it
-        self._stale = ""  # why the backup may lack acknowledged writes
+        self._committed: int | None = None  # A current backup must reach this log index. It is None until a leader has named it.
+        self._stale = ""  # This text says why the backup may lack acknowledged writes.
 
     def begin(self, router: Router, lacks_entries: bool) -> None:
         """Resolve the reply, or raise InvalidRequest.
@@ -59,7 +59,7 @@ class Backup:
         me = self._observed.me
         if not self._observed.topology.in_quorum:
             raise InvalidRequest(f"{me} is in no quorum, so its records may be incomplete; back up a server of the quorum")
-        if lacks_entries and not self._insists:  # it may have lost its data, and an empty backup must not replace a good one
+        if lacks_entries and not self._insists:  # This node may have lost its data, and an empty backup must not replace a good one.
             raise InvalidRequest(
                 f"{me} has not caught up, so its records may be incomplete; back up another server, or try again later. {INSIST}"
             )
@@ -99,7 +99,7 @@ class Backup:
 
     def _store(self) -> None:
         components = self._components
-        committed = self._committed  # an answer that comes later doesn't count
+        committed = self._committed  # The index is read now, because a leader's answer that comes later doesn't count.
         # Storing the shared state keeps what was deleted out of the backup. On a full disk that fails, and the backup has the commands.
         stored = components.replication.state.ask(StoreState(), block=False)
         durable = self._after(stored, lambda _: components.publisher.ask(MakeDurable(), block=False))
@@ -128,7 +128,8 @@ class Backup:
         return [f"{each.id} at {each.meta.get(META_HTTP) or each.meta.get(META_MGMT, each.addr)}" for each in members if each.id in sound]
 
     def _set_age(self, newest_write: float | None) -> None:
-        self._as_of = "" if newest_write is None else _iso(min(newest_write, time.time()))  # another clock set it
+        # Another node's clock may have put the write in the future.
+        self._as_of = "" if newest_write is None else _iso(min(newest_write, time.time()))
 
     def _copy(self) -> LightFuture:
         components = self._components

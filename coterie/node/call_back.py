@@ -11,21 +11,19 @@ from functools import partial
 from typing import Final
 
 from coterie.actors.errors import UnknownMember
-from coterie.actors.messages import ClusterStatus, TransferLeadership
-from coterie.actors.quorum.topology import META_CUT_OFF, META_GRPC, META_RAFT, Observed
-from coterie.actors.raft.messages import TakeOver
-from coterie.actors.runtime import LightFuture, WhenDone, run_in_thread
+from coterie.actors.messages import TransferLeadership
+from coterie.actors.quorum.topology import META_GRPC, META_RAFT, Observed
+from coterie.actors.runtime import LightFuture, WhenDone
 from coterie.actors.runtime.futures import then
-from coterie.node.reachability import Reachability, Report, Verdict, replaces_leader
+from coterie.node.reachability import Reachability, Report, Verdict
 from coterie.node.start import Components
-from coterie.proto.formats import FORMAT_9
 from coterie.transport.addresses import NodeAddress
 from coterie.transport.port_check import closed_ports
 
-PAUSE: Final = 5.0  # seconds between two questions to a voter
-RECHECK: Final = 1.0  # the same, after it has reported a failure
-PATIENCE: Final = 8.0  # seconds for an answer; each of two ports may have two IP addresses
-CHANGE_PAUSE: Final = 4.0  # seconds between two attempts to change the leader, since each delays writes
+PAUSE: Final = 5.0  # The node waits this many seconds between two questions to a voter.
+RECHECK: Final = 1.0  # The node asks again after this many seconds if the voter has reported a failure.
+PATIENCE: Final = 8.0  # An answer may take this many seconds, since each of two ports may have two IP addresses.
+CHANGE_PAUSE: Final = 4.0  # Attempts to change the leader are this many seconds apart, since each delays writes.
 
 
 class CallBacks:
@@ -58,7 +56,7 @@ class CallBacks:
         if (meta.get(META_RAFT), meta.get(META_GRPC)) != (raft_addr, grpc_addr):
             raise UnknownMember(f"{self._observed.me} knows no member {node_id!r} with these addresses; ask again later")
         closed = closed_ports(node_id, raft_addr, grpc_addr, self._components.tls)
-        if closed:  # this host may have the same firewall, and the caller must learn that before it hands over
+        if closed:  # This host may have the same firewall, and the caller must learn that before it hands the leadership over.
             self._ask_now = True
         return Report(closed, self.verdict.suspect)
 
@@ -77,32 +75,23 @@ class CallBacks:
         self._ask_at = {name: now if self._ask_now else self._ask_at.get(name, now + PAUSE) for name in others}
         self._ask_now = False
         for name, address in others.items():
-            if now >= self._ask_at[name] and name not in self._asking and (asked := self._ask(name, address)) is not None:
+            if now >= self._ask_at[name] and name not in self._asking:
                 self._asking.add(name)
-                self._when_done(asked, partial(self._answered, name, now))
+                self._when_done(self._ask(address), partial(self._answered, name, now))
         self.verdict = self._reachability.verdict(voters, now)
 
-    def _ask(self, voter: str, address: str) -> LightFuture | None:
-        """Return the future of a Report, or None if this voter can't give one."""
-        client = self._components.client
+    def _ask(self, address: str) -> LightFuture:
+        """Return the future of a voter's Report."""
         own = self._components.addresses
-        topology = self._observed.topology
-        if voter not in topology.lacking(FORMAT_9):
-            return then(client.call_back(address, own["raft"], own["grpc"], PATIENCE), Report._make)
-
-        def report(status: ClusterStatus) -> Report:
-            cut_off = any(row.id == voter and row.meta.get(META_CUT_OFF) == str(topology.term) for row in status.members)
-            return Report((own["grpc"],) if cut_off else ())
-
-        # Before 0.6.0, a node checks only its leader. Its gossip may not arrive here, but its status has the result too.
-        return then(client.status(address, PATIENCE), report) if topology.leads else None
+        return then(self._components.client.call_back(address, own["raft"], own["grpc"], PATIENCE), Report._make)
 
     def _answered(self, voter: str, asked_at: float, answer: LightFuture) -> None:
         self._asking.discard(voter)
         self._ask_at[voter] = asked_at + PAUSE
         if answer.error is None:
             report: Report = answer.get()
-            self._reachability.take(voter, report, asked_at)  # a pause of this process must not make a report look new
+            # The report counts from the time of the question, so that a pause of this process can't make it look new.
+            self._reachability.take(voter, report, asked_at)
             if report.closed:
                 self._ask_at[voter] = asked_at + RECHECK
 
@@ -114,7 +103,7 @@ class CallBacks:
             return
         if topology.leads and not may_lead and (heirs := self.verdict.heirs or heirs_of_odd or observed.faster_voters):
             self._change_at = now + CHANGE_PAUSE
-            heir = heirs[self._attempts % len(heirs)]  # one of them may refuse, for example with a full disk
+            heir = heirs[self._attempts % len(heirs)]  # The heirs take turns, because one may refuse, for example with a full disk.
             self._attempts += 1
             why = (
                 "to which a majority can't connect"
@@ -125,14 +114,3 @@ class CallBacks:
             )
             self._requested("", f"{observed.me}, {why}")
             self._components.raft.ask(TransferLeadership(heir), block=False)
-        elif may_lead and not self.verdict.suspect and replaces_leader(observed.me, topology, observed.membership.members):
-            self._change_at = now + CHANGE_PAUSE
-            leader = topology.leader_id
-            addresses = topology.raft_addr.get(leader, ""), topology.grpc_addr.get(leader, "")
-            # Calls also fail if the leader is only overloaded.
-            checked = run_in_thread(f"{observed.me}/port-check", partial(closed_ports, leader, *addresses, self._components.tls))
-            self._when_done(checked, partial(self._take_over, leader))
-
-    def _take_over(self, leader: str, checked: LightFuture) -> None:
-        if checked.error is None and checked.get():
-            self._components.raft.send(TakeOver(leader, "accepted no connections from a majority"))

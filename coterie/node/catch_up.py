@@ -20,8 +20,8 @@ from coterie.node.old_records import OldRecordsFinder
 from coterie.node.start import Components
 from coterie.proto.command import CHANNELS, COMMANDS_TOPIC, STATE_TOPIC
 
-CHECK_EVERY: Final = 0.25  # seconds between two checks on a node outside the quorum
-PATIENCE: Final = 2.0  # seconds to wait for the leader's answer
+CHECK_EVERY: Final = 0.25  # A node outside the quorum checks its progress at this interval, in seconds.
+PATIENCE: Final = 2.0  # The node waits this many seconds for the leader's answer.
 
 
 class CatchUp:
@@ -34,18 +34,19 @@ class CatchUp:
     def __init__(self, components: Components, observed: Observed, when_done: WhenDone, changed: Callable[[], None]) -> None:
         self._components, self._observed, self._when_done, self._changed = components, observed, when_done, changed
         self.done = False
-        self._check_at: float | None = None  # when a node outside the quorum next asks the leader
-        self._goal = 0  # index of the last log entry that the node must apply
-        self._began: int | None = None  # the applied index when the node learned its first goal
-        self._last_seqs: dict[str, int] | None = None  # {topic: last sequence number that a node outside the quorum must have}
-        self._records = (0, 0)  # (number of missing records now, number at first)
-        self._asked_at = 0.0  # when the leader was last asked
+        self._check_at: float | None = None  # A node outside the quorum next asks the leader at this time.
+        self._goal = 0  # This is the index of the last log entry that the node must apply.
+        self._began: int | None = None  # This was the applied index when the node learned its first goal.
+        # This dict maps a topic to the last sequence number that a node outside the quorum must have.
+        self._last_seqs: dict[str, int] | None = None
+        self._records = (0, 0)  # This pair holds the number of records that are missing now, and the number that were missing at first.
+        self._asked_at = 0.0  # The node last asked the leader at this time.
         found = components.replication.set_old_records
         self._old = OldRecordsFinder(observed.me, components.client.clock, lambda: observed.topology, when_done, found)
-        self._listed = False  # whether the leader has this node in its quorum
-        self._awaits_handler = False  # whether only the handler still has to apply commands
-        self._state_goal: int | None = None  # the command that the shared state must apply, once nothing else is missing
-        self._retry_at: float | None = None  # when to ask a shared state again that has failed
+        self._listed = False  # This flag is true if the leader has this node in its quorum.
+        self._awaits_handler = False  # This flag is true if only the handler still has to apply commands.
+        self._state_goal: int | None = None  # The shared state must apply the command with this number, once nothing else is missing.
+        self._retry_at: float | None = None  # If the shared state has failed, the node asks it again at this time.
 
     @property
     def next_time(self) -> float | None:
@@ -97,7 +98,7 @@ class CatchUp:
                 self._when_done(gather([*counted.values()]), lambda _: self._applied(goal, counted))
         elif topology.in_quorum:
             return
-        elif topology.foreign_leader:  # this leader only streams new records, so there is nothing to catch up with
+        elif topology.foreign_leader:  # A go-cluster leader only streams new records, so there is nothing to catch up with.
             self._old.begin(0, {})
             self._finish()
         elif self._check_at is None:
@@ -121,7 +122,7 @@ class CatchUp:
             return
         if applied.error is None:
             self._finish()
-        else:  # a snapshot may still replace the state
+        else:  # The node tries again, because a snapshot may still replace the failed state.
             self._retry_at = time.monotonic() + CHECK_EVERY
 
     def _finish(self) -> None:
@@ -163,7 +164,7 @@ class CatchUp:
         if self._listed and not self._goal:
             self._state_goal = None
         if self._goal or self._listed:
-            return  # a server with an empty disk must wait for its log, even if it has all records
+            return  # A server with an empty disk must wait for its log, even if it has all records.
         retained = {topic.topic: topic.seq for topic in status.topics if topic.retained_from <= topic.seq}
         goal = retained if self._last_seqs is None else self._last_seqs
         self._old.begin(0, goal)

@@ -1,6 +1,6 @@
 """Compares the members' wall clocks, on which delays, schedules and ages rely.
 
-One node compares for all, usually the leader. Nodes of 0.1.0 and of go-cluster can't tell their time, and are left out.
+One node compares for all, usually the leader. Nodes of go-cluster can't tell their time, and are left out.
 """
 
 from __future__ import annotations
@@ -15,21 +15,22 @@ from coterie.actors.membership.messages import Member
 from coterie.actors.quorum.topology import LIVE, META_READS
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture, WhenDone, gather
-from coterie.proto.formats import FORMAT_5, NEWEST_FORMAT
 
-TOLERANCE: Final = 2.0  # seconds; the alert in deploy/prometheus has the same
-LONGEST_TRIP: Final = 1.0  # seconds. A reading is wrong by at most half its round trip, so a slow network can't look like a wrong clock
-PAUSE: Final = 5.0  # seconds between two rounds
-MOST_CALLS: Final = 16  # in one round
-MOST_NAMES: Final = 3  # in the warning
+TOLERANCE: Final = 2.0  # Clocks may differ by this many seconds. The alert in deploy/prometheus has the same limit.
+# A reading counts only if its round trip took at most this many seconds. Its error is at most half the trip, so a slow network can't look
+# like a wrong clock.
+LONGEST_TRIP: Final = 1.0
+PAUSE: Final = 5.0  # Two rounds of readings are this many seconds apart.
+MOST_CALLS: Final = 16  # One round asks at most this many members.
+MOST_NAMES: Final = 3  # The warning names at most this many members.
 
 
 def compares(me: str, leader: str, members: Iterable[Member]) -> bool:
     """Return whether `me` compares the clocks.
 
-    An older leader may not do it, so the first member of this version does.
+    A leader of go-cluster doesn't, so the first member that runs coterie does.
     """
-    current = [member.id for member in members if member.state in LIVE and member.meta.get(META_READS) == str(NEWEST_FORMAT)]
+    current = [member.id for member in members if member.state in LIVE and META_READS in member.meta]
     return me == (leader if leader in current else min(current, default=me))
 
 
@@ -69,21 +70,21 @@ class ClockCheck:
         self, me: str, call: Callable[[str], LightFuture], when_done: WhenDone, show: Callable[[Mapping[str, float]], object]
     ) -> None:
         self._me, self._call, self._when_done, self._show = me, call, when_done, show
-        # {member: its wall clock minus our monotonic one}. So a step of our own wall clock outdates no reading.
+        # This dict maps a member to its wall clock minus our monotonic clock. So a step of our own wall clock outdates no reading.
         self._readings: dict[str, float] = {}
-        self._asked: dict[str, float] = {}  # {member: when it was last asked}
+        self._asked: dict[str, float] = {}  # This dict maps a member to the time at which it was last asked.
         self._next = 0.0
 
     def check(self, topology: Topology, members: Iterable[Member], now: float) -> None:
         """Begin a round, if one is due."""
-        older = topology.lacking(FORMAT_5) & topology.live  # they lack the call
-        others = topology.grpc_addr.keys() - older - {self._me} if compares(self._me, topology.leader_id, members) else set()
+        others = topology.grpc_addr.keys() - {self._me} if compares(self._me, topology.leader_id, members) else set()
         self._readings = {name: reading for name, reading in self._readings.items() if name in others}
         self._asked = {name: self._asked.get(name, 0.0) for name in others}
         if not others:
             self._show({})
         elif now >= self._next:
-            self._next = now + PAUSE - LONGEST_TRIP  # the caller's own period is `PAUSE`, and may end a little early
+            # The next round is due a little sooner, because the caller's own period of `PAUSE` may end early.
+            self._next = now + PAUSE - LONGEST_TRIP
             names = sorted(others, key=self._asked.__getitem__)[:MOST_CALLS]
             self._asked |= dict.fromkeys(names, now)
             readings = {name: self._read(topology.grpc_addr[name]) for name in names}
@@ -94,7 +95,8 @@ class ClockCheck:
         reading, sent = LightFuture(), time.monotonic()
         call = self._call(address)
 
-        def answered() -> None:  # in the thread of the call, so that the supervisor's inbox doesn't count as part of the trip
+        # This callback runs in the thread of the call, so that time in the supervisor's inbox doesn't count as part of the trip.
+        def answered() -> None:
             received = time.monotonic()
             reading.set(call.get() - (sent + received) / 2 if call.error is None and received - sent <= LONGEST_TRIP else None)
 

@@ -27,11 +27,11 @@ from coterie.node.messages import Compared
 from coterie.node.verdicts import Report, Standing, Votes, judged, kept, replace_obstacle, undecided
 from coterie.state.digests import Digests, Span
 
-PAUSE: Final = 1.0  # seconds between two rounds of questions
-IDLE_PAUSE: Final = 5.0  # the same while there is nothing new to compare
-PATIENCE: Final = 2.0  # seconds for an answer
-MOST_SPANS: Final = 512  # new ones in a question
-RECENT_SPANS: Final = 16  # whose digests outlast a clean stop
+PAUSE: Final = 1.0  # Two rounds of questions are this many seconds apart.
+IDLE_PAUSE: Final = 5.0  # Rounds are this many seconds apart while there is nothing new to compare.
+PATIENCE: Final = 2.0  # A replica has this many seconds to answer.
+MOST_SPANS: Final = 512  # A question includes at most this many new spans.
+RECENT_SPANS: Final = 16  # The digests of this many recent spans survive a clean stop.
 
 
 class Comparison:
@@ -60,12 +60,12 @@ class Comparison:
         self._standing = Standing(secrets.token_hex(8))
         self._saved: Standing | None = None
         self._path: Path | None = None
-        self._lock = threading.Lock()  # for a round, or a request of an operator
+        self._lock = threading.Lock()  # A round or an operator's request holds this lock while it runs.
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name=f"{node}/comparison", daemon=True)
-        self._copied_at = 0  # the last `Digests.copied_at` that the standing reflects
-        self._compared: dict[str, int] = {}  # {replica: the command up to which both have compared their digests}
-        self._reports: dict[str, Report] = {}  # the last one of each replica
+        self._copied_at = 0  # This is the last `Digests.copied_at` that the standing reflects.
+        self._compared: dict[str, int] = {}  # This dict maps a replica to the command up to which we have compared our digests with it.
+        self._reports: dict[str, Report] = {}  # This dict holds the last report of each replica.
         self._reported = Compared()
         self._is_leaving = False
 
@@ -84,7 +84,7 @@ class Comparison:
         self._stop.set()
         if self._thread.is_alive():
             self._thread.join(2 * PATIENCE)
-        self._path = None  # the directory may soon belong to the next start
+        self._path = None  # Nothing may write the file now, because the directory may soon belong to the next start.
 
     @property
     def odd(self) -> str:
@@ -107,14 +107,14 @@ class Comparison:
         report = Report(standing.copy, applied, bool(standing.odd), is_ready, votes, standing.overruled, standing.votes_after)
         return msgspec.msgpack.encode(report)
 
-    # -- for operators. Both block, and raise InvalidRequest --------------------------------------------------------------------
+    # -- operators' requests, which block and raise InvalidRequest --------------------------------------------------------------
 
     def permit_replacement(self) -> None:
         """Check that the others can give this node a good copy, and stop supplying them."""
         with self._lock:
             if self._is_leaving:
                 return
-            self._is_leaving = True  # first, so that two replicas can't each count on the other
+            self._is_leaving = True  # The flag is set before the check, so that two replicas can't each count on the other.
             topology = self._topology()
             if obstacle := replace_obstacle(self._node, self._collect(topology, {}), _voters(topology)):
                 self._is_leaving = False
@@ -216,7 +216,7 @@ class Comparison:
 
     def _try_to_save(self) -> None:
         if self.digests.in_use or self._saved is not None:
-            with contextlib.suppress(OSError):  # the next round tries again
+            with contextlib.suppress(OSError):  # The next round tries to save again.
                 self._save(self._standing)
 
     def _save(self, standing: Standing) -> None:

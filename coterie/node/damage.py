@@ -22,11 +22,11 @@ from coterie.node.start import Components
 from coterie.node.warnings import RECENT
 from coterie.proto import warning_kinds
 
-NOTICE: Final = 2.0  # seconds before a node leaves, in which it hears of others that found damage at the same time
-RETRY_PAUSE: Final = 30.0  # seconds after a start that could not repair
-BACKLOG_PAUSE: Final = 1.0  # seconds between searches for unhandled records
-LAG_PAUSE: Final = 2.0  # seconds between questions to the leader, and for its answer
-HANDOVER_PAUSE: Final = 3.0  # seconds between the starts of two attempts
+NOTICE: Final = 2.0  # A node waits this many seconds before it leaves, to hear of others that found damage at the same time.
+RETRY_PAUSE: Final = 30.0  # After a start that could not repair the damage, the node waits this many seconds before it leaves again.
+BACKLOG_PAUSE: Final = 1.0  # Two searches for unhandled records are this many seconds apart.
+LAG_PAUSE: Final = 2.0  # Questions to the leader are this many seconds apart, and each answer may take as long.
+HANDOVER_PAUSE: Final = 3.0  # Two attempts to hand the leadership over start this many seconds apart.
 
 
 class DamageControl:
@@ -50,13 +50,14 @@ class DamageControl:
         self._checking: LightFuture | None = None
         self._leave_at = time.monotonic() + RETRY_PAUSE if components.damage else -math.inf
         self._hand_over_at = -math.inf
-        self._handover: LightFuture | None = None  # the last attempt
+        self._handover: LightFuture | None = None  # This is the last attempt to hand the leadership over.
         self._handovers = 0
-        self._backlog: str | None = None  # the last answer to `FindBacklog`
+        self._backlog: str | None = None  # This is the last answer to `FindBacklog`.
         self._search: LightFuture | None = None
         self._search_at = -math.inf
-        self._goal = 0  # the commit index when the leader was first asked. It stays fixed, since busy followers always lag a little
-        self._lagging: frozenset[str] = frozenset()  # the members that lacked that entry at its last answer
+        # This was the commit index when the leader was first asked. It stays fixed, since busy followers always lag a little.
+        self._goal = 0
+        self._lagging: frozenset[str] = frozenset()  # These members lacked the entry `_goal` in the leader's last answer.
         self._question: LightFuture | None = None
         self._ask_at = -math.inf
         self._has_old_copies = bool(components.repair)
@@ -76,7 +77,8 @@ class DamageControl:
         """Take proof of damage. Call `check` next."""
         if message.where in self._damage or not self._components.stores:
             return
-        self._damage[message.where] = message.what.partition(". To repair it")[0]  # the remedy depends on the other nodes
+        # The remedy is cut off, because it depends on the other nodes.
+        self._damage[message.where] = message.what.partition(". To repair it")[0]
         self._components.suspicions.forget_checks()
         self.text = describe_damage(self._damage)
         self._leave_at = max(self._leave_at, time.monotonic() + NOTICE)
@@ -118,7 +120,7 @@ class DamageControl:
         voters = [voter.id for voter in topology.voters] or [topology.leader_id]
         self._watch_lag(now)
         voting = voting_members(self._observed.membership.members) - raft.doubtful - raft.silent
-        has_source = topology.leader_id and not sound.isdisjoint(voters)  # an odd voter helps to commit, but sends no copy
+        has_source = topology.leader_id and not sound.isdisjoint(voters)  # A voter whose state differs helps to commit, but sends no copy.
         obstacle = repair_obstacle(me, voters, voting if has_source else frozenset(), self._lagging)
         self._watch_backlog(now)
         obstacle = obstacle or self._disk_obstacle() or self._own_obstacle()

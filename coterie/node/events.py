@@ -16,7 +16,7 @@ from coterie.actors.quorum.topology import META_STOPPING
 from coterie.actors.raft.messages import RaftView
 from coterie.transport.logs import Log
 
-PATIENCE: Final = 5.0  # seconds without a leader after which a warning is logged
+PATIENCE: Final = 5.0  # The node logs a warning after this many seconds without a leader.
 
 
 class Journal:
@@ -31,13 +31,14 @@ class Journal:
 
     def __init__(self, me: str, log: Log) -> None:
         self._me, self._log = me, log
-        self._leader, self._term = "", 0  # the last known leader, and its term
+        self._leader, self._term = "", 0  # These are the last known leader and its term.
         self._lost_at: float | None = None
         self._warned = False
         self.members: tuple[Member, ...] = ()
-        self._gone: set[str] = set()  # members that failed or left
-        self._servers: dict[str, tuple[str, str]] | None = None  # the quorum as {server: (suffrage, address)}
-        self._requests: dict[str, str] = {}  # {server: who asked for its next change}; the key "" stands for a change of the leader
+        self._gone: set[str] = set()  # These members have failed or left.
+        self._servers: dict[str, tuple[str, str]] | None = None  # This dict maps each server of the quorum to its suffrage and address.
+        # This dict maps a server to the requester of its next change. The key "" stands for a change of the leader.
+        self._requests: dict[str, str] = {}
 
     def requested(self, server: str, by: str) -> None:
         """Remember who asked this leader to add or remove `server`.
@@ -119,7 +120,7 @@ class Journal:
         if now is None:
             text = f"{server} was removed from the quorum"
         elif now[0] != "voter":
-            return  # a learner, which usually becomes a voter within seconds
+            return  # A learner is not reported, since it usually becomes a voter within seconds.
         elif before is None or before[0] != "voter":
             text = f"{server} at {now[1]} joined the quorum as a voter"
         else:
@@ -155,7 +156,7 @@ class Elections:
     """
 
     def __init__(self) -> None:
-        self._known = ("", 0)  # the last known leader and its term
+        self._known = ("", 0)  # This pair holds the last known leader and its term.
         self._running = False
 
     def campaigning(self, now: float, term: int) -> list[Event]:

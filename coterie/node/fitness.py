@@ -36,7 +36,7 @@ class Cause(Enum):
     NO_LEADER = "no_leader"
 
 
-# The faults of a host, as other nodes describe them. A deploy or an election causes none of these.
+# Other nodes describe the faults of a host with these texts. A deploy or an election causes none of these faults.
 SICKNESSES: Final = {
     Cause.DISK_FULL: "its disk is full; free space on it",
     Cause.DISK_STALLED: "its disk does not answer; check that disk and the kernel's log",
@@ -45,7 +45,7 @@ SICKNESSES: Final = {
     Cause.CUT_OFF: "it can't reach the gRPC port of the leader; check the firewall, the leader's grpc_addr and the certificates",
     Cause.ODD: "its shared state differs from that of the other replicas; run `coterie replace` on its host",
 }
-# Why a node keeps damaged files. Only the first may name that command, which would split a cluster.
+# These texts say why a node keeps damaged files. Only the first may name `coterie recover --alone`, which would split a cluster.
 SOLE_VOTER: Final = (
     "it is the only voter, so no other node can replace them. Stop it, and run `coterie recover --alone` on its data directory, "
     "which drops only what is damaged; `--dry-run` shows the loss"
@@ -197,7 +197,8 @@ def sick_members(members: Iterable[Member]) -> dict[str, str]:
     """Return {member: cause and remedy} for the live members that can't serve."""
     texts = {cause.value: text for cause, text in SICKNESSES.items()}
     return {
-        member.id: texts.get(member.meta[META_UNFIT], "see the status at its own address")  # a later version may know more causes
+        # The default text covers causes that only a later version knows.
+        member.id: texts.get(member.meta[META_UNFIT], "see the status at its own address")
         for member in members
         if member.state in LIVE and META_UNFIT in member.meta
     }

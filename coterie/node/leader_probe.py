@@ -15,7 +15,7 @@ from coterie.actors.quorum.topology import LIVE, META_CUT_OFF
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture, WhenDone
 
-FAILURES: Final = 2  # in a row, since the first one may only mean that the leader has just ended
+FAILURES: Final = 2  # The node warns after this many failures in a row, since the first may only mean that the leader has just ended.
 _EFFECT: Final = "so reads, locks and jobs fail there, and publishes may; check the firewall, the leader's grpc_addr and the certificates"
 
 
@@ -29,7 +29,7 @@ class LeaderProbe:
 
     def __init__(self, me: str, call: Callable[[str], LightFuture], when_done: WhenDone, changed: Callable[[], object]) -> None:
         self._me, self._call, self._when_done, self._changed = me, call, when_done, changed
-        self._target = (0, "", "")  # term, leader, address
+        self._target = (0, "", "")  # The target consists of the term, the leader's id and its address.
         self._failures, self._error, self._calling = 0, "", False
 
     def warning(self) -> str:
@@ -57,7 +57,7 @@ class LeaderProbe:
         self._calling = False
         if target != self._target:
             return
-        if isinstance(error, Unreachable):  # every other error is an answer
+        if isinstance(error, Unreachable):  # Any other error is an answer, so it proves that the port is reachable.
             self._failures, self._error = self._failures + 1, str(error)
             self._changed()
         else:

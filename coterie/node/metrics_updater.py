@@ -30,20 +30,21 @@ from coterie.state.tasks.reports import TaskReport
 from coterie.state.tasks.warnings import warnings
 from coterie.transport import logs
 
-REFRESH: Final = 5.0  # seconds between requests for the components' views
+REFRESH: Final = 5.0  # The updater asks for the components' views at this interval, in seconds.
 MOST_TOPICS: Final = 1000  # On a full disk, we look for the largest among this many topics. More would hold up the publisher.
-LOGGED: Final = frozenset({"options", "functions", "evicted", "dropped", "cut_off"})  # troubles of tasks that no single process sees
+# The node logs these troubles of tasks, because no single process sees them.
+LOGGED: Final = frozenset({"options", "functions", "evicted", "dropped", "cut_off"})
 
 
 class MetricsUpdater:
     def __init__(self, components: Components, observed: Observed, supervisor: Ref[Any], when_done: WhenDone) -> None:
         self._components, self._observed, self._supervisor, self._when_done = components, observed, supervisor, when_done
         self.metrics = components.metrics
-        self._raft = observed.raft  # the latest view, from a change or a refresh
+        self._raft = observed.raft  # This is Raft's latest view, from a change or a refresh.
         self._log = logs.Log(f"coterie.{observed.me}.supervisor", observed.me, "supervisor")
-        self._logged: set[tuple[str, str]] = set()  # the kinds and names of the present troubles
+        self._logged: set[tuple[str, str]] = set()  # This set holds the kind and the name of each present trouble.
         self._refresh_at = self.next_time = time.monotonic()
-        self._lacked_room = False  # Whether a disk lacked room at the latest refresh.
+        self._lacked_room = False  # This flag is true if a disk lacked room at the latest refresh.
 
     def topology_changed(self, topology: Topology) -> None:
         self.metrics.term.set(topology.term)
@@ -139,10 +140,10 @@ class MetricsUpdater:
     def _show_storage(self) -> None:
         for name, store in self._components.stores.items():
             self.metrics.last_check.labels(name).set(self._components.last_check)
-            with contextlib.suppress(StorageError):  # the store is closed
+            with contextlib.suppress(StorageError):  # The store may be closed already.
                 usage = store.usage()
                 self.metrics.storage(name, usage.map_bytes, usage.used_bytes)
-            with contextlib.suppress(OSError):  # the directory is gone, which the store itself reports
+            with contextlib.suppress(OSError):  # The directory may be gone, which the store itself reports.
                 system = os.statvfs(store.path)
                 self.metrics.disk(name, system.f_frsize * system.f_blocks, system.f_frsize * system.f_bavail)
         for name, room in tuple(self._components.reserve.rooms.items()):

@@ -6,7 +6,6 @@ slowest one. Every uncertainty makes records count as new: a handler may then ge
 
 from __future__ import annotations
 
-import math
 import time
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -15,16 +14,16 @@ from typing import Final
 import attrs
 
 from coterie.actors.delivery.additional import OldRecords
-from coterie.actors.errors import VersionMismatch
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture, WhenDone, gather
 
-SAMPLES: Final = 4  # calls to each member; the fastest answer decides
-TIMEOUT: Final = 2.0  # seconds for one call
-PAUSE: Final = 0.1  # seconds before the next attempt, if the leader has not answered
-PATIENCE: Final = 5.0  # seconds after which no attempt begins
+SAMPLES: Final = 4  # Each member is called this many times, and its fastest answer decides.
+TIMEOUT: Final = 2.0  # One call may take this many seconds.
+PAUSE: Final = 0.1  # If the leader has not answered, the next attempt follows after this many seconds.
+PATIENCE: Final = 5.0  # No attempt begins after this many seconds.
 
-AskClock = Callable[[str, float], LightFuture]  # (address, timeout) -> future with the seconds since the epoch
+# The function takes an address and a timeout. Its future gives that member's time in seconds since the epoch.
+AskClock = Callable[[str, float], LightFuture]
 
 
 class OldRecordsFinder:
@@ -78,7 +77,7 @@ class OldRecordsFinder:
 def _read_clock(ask: AskClock, address: str) -> LightFuture:
     """Return a future with a lower bound of (a member's clock - `time.monotonic()`).
 
-    Its value is None if the member doesn't answer, and minus infinity if the member's version doesn't tell its clock.
+    Its value is None if the member doesn't answer.
     """
     result, bounds = LightFuture(), list[float]()
 
@@ -88,9 +87,7 @@ def _read_clock(ask: AskClock, address: str) -> LightFuture:
 
     def answered(call: LightFuture) -> None:
         if call.error is None:
-            bounds.append(call.get() - time.monotonic())  # the member has read its clock before now
-        elif isinstance(call.error, VersionMismatch):
-            bounds.append(-math.inf)
+            bounds.append(call.get() - time.monotonic())  # The offset is a lower bound, because the member read its clock before now.
         if call.error is None and len(bounds) < SAMPLES:
             sample()
         else:

@@ -37,16 +37,15 @@ from coterie.node.warnings import MemberWarnings
 from coterie.proto.command import STATE_TOPIC
 from coterie.proto.command_state import decode_block
 from coterie.proto.errors import WireError
-from coterie.proto.formats import FORMAT_5, FORMAT_6
 from coterie.proto.raft_codec import encode_configuration
 from coterie.proto.state_rows import is_of_rows
 from coterie.state.messages import RenewLease, StateRead
 from coterie.transport.logs import Log
 from coterie.transport.tls import Tls
 
-SHARE_PAUSE: Final = 0.5  # seconds between two reports of the subscribers' positions
-SHARE_TIMEOUT: Final = 2.0  # seconds for sending one position
-REPEATED: Final = 50  # positions that are sent again every few seconds, for nodes that have restarted
+SHARE_PAUSE: Final = 0.5  # The node reports the subscribers' positions at this interval, in seconds.
+SHARE_TIMEOUT: Final = 2.0  # Sending one position may take this many seconds.
+REPEATED: Final = 50  # This many positions are sent again every few seconds, for nodes that have restarted.
 
 T = TypeVar("T")
 
@@ -77,14 +76,15 @@ class Peers:
             node_id, NodePorts(self._forwarded, self._session_closed, self._acks_arrived, read_from=self._read_from)
         )
         self._direct_client = DirectClient(node_id, tls, self._direct_refused)
-        self._only_grpc = ("", 0)  # the leader and term in which a direct stream has failed
+        self._only_grpc = ("", 0)  # A direct stream has failed with this leader in this term.
         self._kept = KeptPositions(directory / POSITIONS_FILE if directory is not None else None)
         self._lock = threading.Lock()
-        self._acks: tuple[str, AckStream] | None = None  # (leader id, the stream to this leader)
-        self._asks_for_acks = False  # whether that leader says when somebody waits, as it does on a direct stream
-        self._questions: tuple[str, Questions] | None = None  # (leader id, the stream for read indexes)
+        self._acks: tuple[str, AckStream] | None = None  # This pair holds the leader's id and the stream of acknowledgements to it.
+        # This flag is true if the leader says when somebody waits for an acknowledgement, as it does on a direct stream.
+        self._asks_for_acks = False
+        self._questions: tuple[str, Questions] | None = None  # This pair holds the leader's id and the stream for read indexes.
         self._closed = False
-        self._shared_at = 0.0  # when this node last sent the subscribers' positions to the other nodes
+        self._shared_at = 0.0  # This node last sent the subscribers' positions to the other nodes at this time.
 
     # -- from this node to others ---------------------------------------------------------------------------------------------
 
@@ -123,12 +123,7 @@ class Peers:
         """
         topology = self.topology
         voters = {voter.id: voter.meta or {} for voter in topology.voters}
-        if (
-            self._closed
-            or self._node_id not in voters
-            or leader_id in topology.lacking(FORMAT_5) & topology.live
-            or leader_id not in topology.grpc_addr
-        ):
+        if self._closed or self._node_id not in voters or leader_id not in topology.grpc_addr:
             return ""
         return voters.get(leader_id, {}).get(META_RAFT, "") if (leader_id, topology.term) != self._only_grpc else ""
 
@@ -148,11 +143,11 @@ class Peers:
         on_batches: Callable[[list[StoredBatch], int], None],
         on_closed: Callable[[Exception | None], None],
     ) -> Any:
-        cursors = {STATE_TOPIC: 1, **cursors}  # the leader only sends the shared state to versions that name it
+        cursors = {STATE_TOPIC: 1, **cursors}  # The leader sends the shared state only to a subscriber that names it.
         return self.connect(leader_id, lambda client, address: client.follow(address, cursors, on_batches, on_closed))
 
     def _read_index(self, leader_id: str, lease: bool, timeout: float, channel: str) -> LightFuture:
-        if leader_id not in self.topology.lacking(FORMAT_6) and (direct := self._direct_address(leader_id)):
+        if direct := self._direct_address(leader_id):
             with self._lock:
                 before = self._questions
                 if before is None or before[0] != leader_id or before[1].ended:
@@ -275,7 +270,8 @@ class Peers:
             keep_positions=self._kept.keep,
             positions=self._positions,
             shortfall=lambda cursors: shortfall(buffer, cursors),
-            call_back=lambda *request: self.call_back(*request),  # noqa: PLW0108 - the attribute changes
+            # The lambda is needed, because `call_back` is replaced later.
+            call_back=lambda *request: self.call_back(*request),  # noqa: PLW0108
             warnings=lambda member, texts, failed: self.warnings.take(member, texts, failed, time.monotonic()),
         )
 
@@ -301,7 +297,7 @@ class Peers:
         self, node_id: str, seqs: dict[str, int], announce: bool, reads: int, troubles: Sequence[HandlerTrouble] | None
     ) -> None:
         if self.replication is not None:
-            self.replication.subscribers.acks_arrived(AcksArrived(node_id, seqs, announce, reads, troubles))
+            self.replication.subscribers.acks_arrived(AcksArrived(node_id, seqs, announce, troubles))
 
     def _follow(self, node_id: str, cursors: dict[str, int]) -> FollowStream:
         replication = self._running()
@@ -379,7 +375,8 @@ class StateFetch:
         """
         topology = self._topology()
         names = sorted(topology.grpc_addr.keys() - {self._node}, key=lambda name: (name != topology.leader_id, name))
-        if channel == STATE_TOPIC and topology.in_quorum:  # nobody compares the state of a member outside the quorum
+        # Only servers of the quorum are asked, because nobody compares the state of other members.
+        if channel == STATE_TOPIC and topology.in_quorum:
             names = [name for name in names if name in topology.servers]
         fetched = LightFuture()
         self._ask([topology.grpc_addr[name] for name in names], at_least, channel, fetched)
@@ -390,7 +387,7 @@ class StateFetch:
         if not addresses:
             fetched.set(None)
             return
-        if channel == STATE_TOPIC and self._topology().joining:  # another node would copy gigabytes in vain
+        if channel == STATE_TOPIC and self._topology().joining:  # While this node joins, another node would copy gigabytes in vain.
             fetched.fail(Overloaded("this node waits for the leader's snapshot"))
             return
         address, *rest = addresses
@@ -410,15 +407,16 @@ class StateFetch:
             reason = download.error or error
             if reason is not None:
                 self._log.warning("got no snapshot of the handler's state from %s: %s", address, reason)
-            if isinstance(download.error, CoterieError):  # the cause is on this node
+            if isinstance(download.error, CoterieError):  # The cause is on this node, so asking another one would not help.
                 fetched.fail(download.error)
             else:
                 self._ask(rest, at_least, channel, fetched)
 
         def take(head: tuple[int, int, int, int], block: bytes) -> None:
             download.take(head, block)
-            if download.error is not None and download.stream is not None:  # gigabytes may follow
-                download.stream.close()  # it doesn't call `ended`
+            # The stream is closed after an error, because gigabytes may follow.
+            if download.error is not None and download.stream is not None:
+                download.stream.close()  # Closing the stream doesn't call `ended`.
                 download.stream = None
                 ended(None)
 
@@ -435,7 +433,7 @@ class _Download:
         self.rows = rows
         self.file = file
         self.head: StateHead | None = None
-        self.stream: Any = None  # keeps the stream alive
+        self.stream: Any = None  # This reference keeps the stream alive.
         self.error: Exception | None = None
 
     def take(self, head: tuple[int, int, int, int], block: bytes) -> None:
@@ -450,7 +448,7 @@ class _Download:
                 self.rows.take(block)
                 return
             if self.rows is not None:
-                self.rows.decoder.end(self.head.index)  # the rows precede the other blocks
+                self.rows.decoder.end(self.head.index)  # The rows precede the other blocks, so they are complete now.
             decode_block(block)
             self.file.append(block)
         except (WireError, OSError, CoterieError) as error:

@@ -6,16 +6,11 @@ overloaded gives none, so it accuses nobody.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from typing import Final, NamedTuple
 
-from coterie.actors.membership.messages import Member
-from coterie.actors.quorum.topology import LIVE, META_CUT_OFF
-from coterie.actors.replication.messages import Topology
-from coterie.proto.formats import FORMAT_9
-
-CONFIRM: Final = 4.0  # seconds between the first and the latest of a voter's failures before they count
-VALID: Final = 15.0  # seconds for which a report counts
+CONFIRM: Final = 4.0  # A voter's failures count once the first and the latest are this many seconds apart.
+VALID: Final = 15.0  # A report counts for this many seconds.
 
 
 class Report(NamedTuple):
@@ -46,7 +41,7 @@ class Verdict(NamedTuple):
 
 class _Evidence(NamedTuple):
     report: Report
-    first: float  # of the failures in a row
+    first: float  # This is the time of the first failure in the current series.
     latest: float
 
 
@@ -81,17 +76,6 @@ class Reachability:
 
     def _valid(self, now: float) -> dict[str, _Evidence]:
         return {name: each for name, each in self._evidence.items() if now - each.latest < VALID}
-
-
-def replaces_leader(me: str, topology: Topology, members: Iterable[Member]) -> bool:
-    """Return whether `me` should replace an older leader that a majority can't call.
-
-    Before 0.6.0, such a leader does not hand over. Only one voter acts, so that the votes don't split.
-    """
-    older = topology.lacking(FORMAT_9)
-    voters = {voter.id for voter in topology.voters}
-    cut_off = voters & {each.id for each in members if each.state in LIVE and each.meta.get(META_CUT_OFF) == str(topology.term)}
-    return topology.leader_id in older and _is_majority(cut_off, voters) and me == min(cut_off - older, default="")
 
 
 def _is_majority(some: Collection[str], whole: Collection[str]) -> bool:

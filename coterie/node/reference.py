@@ -33,7 +33,7 @@ from coterie.state.messages import STATE_COMMANDS, StateRead
 if TYPE_CHECKING:
     from coterie.node.metrics.metrics import Metrics
 
-GRACE: Final = 1.0  # seconds that a blocking `ask` waits beyond the request's deadline, so that the typed error arrives first
+GRACE: Final = 1.0  # A blocking `ask` waits this many seconds beyond the request's deadline, so that the typed error arrives first.
 
 
 class ClusterRef(Ref[SupervisorMessage]):
@@ -53,7 +53,7 @@ class ClusterRef(Ref[SupervisorMessage]):
     ended: LightFuture[BaseException | None]
     patience: float = 10.0
     node: str = ""
-    process: str = ""  # the name of this process as an owner of locks and runs
+    process: str = ""  # This process owns locks and runs under this name.
 
     def __str__(self) -> str:
         return f"the node {self.node}"
@@ -88,7 +88,7 @@ class ClusterRef(Ref[SupervisorMessage]):
         if not block:
             return future
         if timeout is None:
-            limit = getattr(message, "timeout", None)  # the actor refuses an invalid timeout immediately
+            limit = getattr(message, "timeout", None)  # An invalid timeout can be ignored here, because the actor refuses it immediately.
             timeout = (limit if isinstance(limit, (int, float)) and 0 < limit <= LONGEST else self.patience) + GRACE
         try:
             return future.get(timeout=timeout)
@@ -97,7 +97,7 @@ class ClusterRef(Ref[SupervisorMessage]):
         except pykka.Timeout:
             raise DeadlineExceeded(f"{shown_name(message)}: no answer within {timeout:g} s; the request may still take effect") from None
         finally:
-            del future  # the traceback of its error refers to this frame, which would keep the message in memory
+            del future  # The traceback of the future's error refers to this frame, which would keep the message in memory.
 
     def _begin(self, message: Any) -> Any:
         """Send a request, and return the future of its reply."""

@@ -27,11 +27,14 @@ from coterie.transport.addresses import format_address, is_loopback, local_ipv4,
 from coterie.transport.errors import AddressError
 
 FOUNDERS: Final = 3
-REMOVE_DEAD_AFTER: Final = 10.0  # seconds; short, because the next replica may be replaced soon, and a removed node joins again by itself
-LOOKUP_PATIENCE: Final = 3.0  # seconds to wait for the first DNS answer, since a platform may register a replica after its start
+# A dead replica is removed after this many seconds. The time is short, because the next replica may be replaced soon, and a removed node
+# joins again by itself.
+REMOVE_DEAD_AFTER: Final = 10.0
+# A node waits this many seconds for the first DNS answer, since a platform may register a replica after its start.
+LOOKUP_PATIENCE: Final = 3.0
 LOOKUP_PAUSE: Final = 0.25
-LONGEST_PAUSE: Final = 10.0  # seconds between lookups of a running node that DNS does not show yet
-IPV6_ELSEWHERE: Final = "2001:db8::1"  # reserved for documentation, so only a default route leads there
+LONGEST_PAUSE: Final = 10.0  # A running node that DNS does not show yet waits at most this many seconds between lookups.
+IPV6_ELSEWHERE: Final = "2001:db8::1"  # This address is reserved for documentation, so only a default route leads there.
 PLACE_FILE: Final = "address"
 
 
@@ -74,7 +77,7 @@ def as_replica(config: Config) -> Iterator[Config]:
     with _reserve(sorted(places, key=lambda place: str(place) != last), config) as place:
         yield implied(config, place)
     if str(place) != last:
-        with contextlib.suppress(OSError):  # the next start may then take another entry, and the cluster follows
+        with contextlib.suppress(OSError):  # Without the file, the next start may take another entry of `hosts`, and the cluster follows.
             write_durably(file, f"{place}\n".encode())
 
 
@@ -93,7 +96,8 @@ def implied(config: Config, place: Endpoint) -> Config:
         "auto_join": True,
         "remove_dead_after": REMOVE_DEAD_AFTER,
     }
-    if not config.is_explicit("mgmt_addr"):  # otherwise the other protocol has the next port, as without `hosts`
+    # With an explicit `mgmt_addr`, the other protocol takes the next port, as it does without `hosts`.
+    if not config.is_explicit("mgmt_addr"):
         settings[other] = format_address(ip, other_port)
     if not config.bootstrap:
         settings["bootstrap_expect"] = 1 if _runs_alone(config) else min(FOUNDERS, config.max_voters)
@@ -163,7 +167,8 @@ def _places_among(found: Sequence[Endpoint], complete: bool, config: Config) -> 
         # The machine's own name may resolve to a loopback address, which is useless to the others.
         ip = next((place.ip for place in own if not is_loopback(place.ip)), "") or _source_towards(remote)
         own = [Endpoint(ip, place.ports) if is_loopback(place.ip) else place for place in own]
-        own = own or [Endpoint(ip, ports) for ports in dict.fromkeys(host.ports for host in hosts)]  # DNS doesn't show this replica yet
+        # If `own` is empty, DNS doesn't show this replica yet.
+        own = own or [Endpoint(ip, ports) for ports in dict.fromkeys(host.ports for host in hosts)]
         if is_loopback(ip) and not config.is_explicit("mem_bind"):
             raise BindFailed(
                 f"hosts={config.hosts!r}: this machine has no address that reaches them; start the node when the network is up"
@@ -201,7 +206,7 @@ def _source(ip: str) -> str:
     """Return the address from which this machine reaches `ip`, "" without a route."""
     try:
         with _socket(ip, socket.SOCK_DGRAM) as probe:
-            probe.connect((ip, 9))  # sends nothing
+            probe.connect((ip, 9))  # Connecting a UDP socket sends nothing.
             return str(probe.getsockname()[0])
     except OSError:
         return ""
@@ -214,7 +219,7 @@ def _source_towards(ips: Sequence[str]) -> str:
 def _guess() -> str:
     """Return the address at which others probably reach this machine."""
     ip = local_ipv4()
-    if is_loopback(ip) or ipaddress.ip_address(ip).is_link_local:  # pods of IPv6 clusters have such an address for outgoing traffic
+    if is_loopback(ip) or ipaddress.ip_address(ip).is_link_local:  # Pods of IPv6 clusters have such an IPv4 address for outgoing traffic.
         return _local_ipv6() or ip
     return ip
 
@@ -222,7 +227,7 @@ def _guess() -> str:
 def _local_ipv6() -> str:
     """Return an IPv6 address that others can reach, or ""."""
     ips = [_source(IPV6_ELSEWHERE)]
-    with contextlib.suppress(OSError):  # without a default route; only Linux has this list
+    with contextlib.suppress(OSError):  # This list helps on a machine without a default route. Only Linux has it.
         ips += [str(ipaddress.IPv6Address(int(line.split()[0], 16))) for line in Path("/proc/net/if_inet6").read_text().splitlines()]
     return next((ip for ip in ips if ip and not is_loopback(ip) and not ipaddress.ip_address(ip).is_link_local and _is_local(ip)), "")
 

@@ -55,15 +55,16 @@ from coterie.actors.runtime import LightFuture, Ref, WhenDone, gather
 from coterie.actors.runtime.futures import refused, then
 from coterie.actors.tracing import current_context
 from coterie.node.start import Components
+from coterie.node.warnings import old_members
 from coterie.transport.addresses import parse_address
 from coterie.transport.errors import AddressError
 from coterie.transport.quota import Quota
 
-CONFIRM_PATIENCE: Final = 2.0  # seconds that a call in the handler's thread waits for a quorum to confirm the leader
-RETRY_PAUSE: Final = 0.05  # seconds before a request that was refused is sent again
-MAX_WAITING: Final = 65_536  # writes and reads without an answer, on this node and again in its handler's inbox
+CONFIRM_PATIENCE: Final = 2.0  # A call in the handler's thread waits this many seconds for a quorum to confirm the leader.
+RETRY_PAUSE: Final = 0.05  # A refused request is sent again after this many seconds.
+MAX_WAITING: Final = 65_536  # This many writes and reads may wait for an answer on this node, and as many in its handler's inbox.
 MAX_WAITING_BYTES: Final = 256 << 20
-LAST_TRY: Final = 0.25  # seconds; a refused request is always retried while at least this much time is left (see `may_be_sent`)
+LAST_TRY: Final = 0.25  # A refused request is always retried while at least this many seconds are left (see `may_be_sent`).
 
 
 class Requests:
@@ -170,7 +171,7 @@ class Requests:
             raise Overloaded(f"op={call.op!r} was not carried out, because {text}", reason="queue_full")
         answer, raft = LightFuture(), self._components.raft
         answer.on_done(partial(self._at_handler.release, _size(call)))
-        by_lease = not self._observed.topology.foreign  # a go-cluster voter has its own election timeout, so a lease proves nothing
+        by_lease = not self._observed.topology.foreign  # A go-cluster voter has its own election timeout, so a lease proves nothing.
         confirmed: LightFuture = raft.ask(ReadIndex(), block=False)
 
         def ask() -> None:
@@ -225,8 +226,8 @@ class Requests:
             raise InvalidRequest(f"raftAddr={raft_addr!r}: {error}") from None
         if not address.dialable:
             raise InvalidRequest(f"raftAddr={raft_addr!r}: give the host and port that the other nodes can dial")
-        if not self._components.replication.reads_log(member):
-            raise InvalidRequest(f"id={member!r}: its version of coterie cannot read this cluster's log; upgrade the server, then join it")
+        if refusal := old_members(self._observed.topology).get(member):
+            raise InvalidRequest(f"id={member!r}: {refusal}")
         known = live_member(self._observed.membership, member)
         meta = known.meta if known is not None else {}
         if META_LEADS in meta and member != self._observed.me:
@@ -286,7 +287,8 @@ class Requests:
         """Resolve `reply` with True. Raises NotLeader."""
         if message.id is not None:
             _check_id(message.id, "the server that should lead, or None")
-        if self._observed.topology.leader_id or self._observed.stalled:  # otherwise Raft decides, since it may have just won an election
+        # Without a known leader, Raft decides, since this node may have just won an election.
+        if self._observed.topology.leader_id or self._observed.stalled:
             self._check_leads()
         self._requested("", self._requester(message))
         self._pass_on(self._components.raft, message, True, reply)
@@ -341,7 +343,7 @@ class Requests:
         meta = next((member.meta for member in self._observed.membership.members if member.id == leader), {})
         size, store = None, components.stores.get("raft")
         if store is not None:
-            with contextlib.suppress(StorageError):  # the node is stopping, and the store is closed
+            with contextlib.suppress(StorageError):  # The store is closed if the node is stopping.
                 size = store.usage().used_bytes
         return attrs.evolve(
             report,
@@ -434,7 +436,7 @@ class Router:
     def __init__(self, me: str, when_done: WhenDone) -> None:
         self._me, self._when_done = me, when_done
         self._topology = Topology()
-        self._waiting: list[RoutedRequest] = []  # requests that wait for a leader, or for the end of the pause after a refusal
+        self._waiting: list[RoutedRequest] = []  # These requests wait for a leader, or for the end of the pause after a refusal.
         self._sent: list[RoutedRequest] = []
 
     def place(self, request: RoutedRequest) -> None:
@@ -466,7 +468,7 @@ class Router:
 
     def _settle(self, request: RoutedRequest, future: LightFuture) -> None:
         if request not in self._sent:
-            return  # the request has already timed out
+            return  # The request has already timed out.
         self._sent.remove(request)
         if isinstance(future.error, (NotLeader, Unreachable)) and not request.forwarded:
             now = time.monotonic()

@@ -13,8 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from coterie.actors.disk.data_dir import CACHE_FILE, DataDir, refuse_lost, room_in
-from coterie.actors.disk.flush import flush
-from coterie.actors.disk.lmdb_env import sync_directory
+from coterie.actors.disk.flush import flush, sync_directory
 from coterie.actors.errors import StorageError
 from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.actors.raft.log import RaftLog
@@ -52,7 +51,7 @@ class SavedCache:
         """Delete the file, and give its entries to a keeper that has not served yet."""
         try:
             with os.fdopen(os.open(self._path, os.O_RDONLY | os.O_NOFOLLOW), "rb") as file:
-                # First, so that a node that runs out of memory here doesn't do so at each start.
+                # The file is deleted first, so that a node that runs out of memory here doesn't do so at each start.
                 self._path.unlink()
                 sync_directory(self._path.parent)
                 problem = "this node is not the only voter"
@@ -73,7 +72,8 @@ class SavedCache:
             return
         try:
             refuse_lost(self._directory.path)
-            with closing(LmdbLog.open(self._directory.raft_path, self._directory.identity)) as log:  # as the next start finds it
+            # The log is opened again, to see it as the next start will.
+            with closing(LmdbLog.open(self._directory.raft_path, self._directory.identity)) as log:
                 position = self._position(log)
             if position is not None and keeper.can_save(position.term):
                 self._write(cache_file.save(keeper, position, _moment()))
@@ -82,7 +82,7 @@ class SavedCache:
 
     def _write(self, pieces: Iterable[bytes]) -> None:
         self._path.unlink(missing_ok=True)
-        room = room_in(self._path.parent)  # the next start must be able to write to the log
+        room = room_in(self._path.parent)  # The file's size is limited, because the next start must be able to write to the log.
         with os.fdopen(os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
             for piece in pieces:
                 if len(piece) > room:
@@ -97,6 +97,6 @@ class SavedCache:
 def _moment() -> Moment:
     try:
         boot = BOOT_ID.read_text().strip()
-    except OSError:  # only Linux has it
+    except OSError:  # Only Linux has a boot id.
         boot = ""
     return Moment(clock.now(), boot, time.time())

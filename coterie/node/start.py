@@ -9,14 +9,12 @@ from __future__ import annotations
 
 import contextlib
 import os
-import threading
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, cast
 
-import attrs
 import pykka
 
 from coterie import __version__
@@ -28,9 +26,9 @@ from coterie.actors.delivery.commands import CommandsMessage
 from coterie.actors.disk.crash_file import CrashFile
 from coterie.actors.disk.data_dir import DataDir
 from coterie.actors.disk.disk_watch import Reserve
-from coterie.actors.disk.lmdb_env import Damaged
+from coterie.actors.disk.lmdb_format import Damaged
 from coterie.actors.disk.owners import refuse_shared
-from coterie.actors.errors import BindFailed, CoterieError, NoQuorum, StorageError, UnknownMember, Unreachable
+from coterie.actors.errors import BindFailed, CoterieError, StorageError
 from coterie.actors.event_bus import Callbacks, Emit, EventBus, GetMissed
 from coterie.actors.handler_messages import SetHandler
 from coterie.actors.handler_registration import start_handlers
@@ -40,15 +38,15 @@ from coterie.actors.management.service import ClusterService
 from coterie.actors.management.standard_services import HealthBoard
 from coterie.actors.membership.actor import MembershipActor, MembershipMessage
 from coterie.actors.membership.discovery import configured_discovery, has_seeds
-from coterie.actors.membership.messages import GetMembership, LeaveGossip, MembershipEvent, MembershipView
-from coterie.actors.messages import ArchiveStatus, Condition, Here, Read, Status, Subscribe, TransferLeadership
+from coterie.actors.membership.messages import GetMembership, MembershipEvent, MembershipView
+from coterie.actors.messages import ArchiveStatus, Condition, Here, Read, Status, Subscribe
 from coterie.actors.quorum.identities import QuorumFile
 from coterie.actors.quorum.manager import report_founding
 from coterie.actors.quorum.topology import META_UNFIT, SOME_CLUSTER, members_by_host, own_meta
 from coterie.actors.raft.actor import RaftActor
 from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.actors.raft.log import MemoryLog, RaftLog
-from coterie.actors.raft.messages import GetRaftView, RaftMessage, RaftView, SetSink
+from coterie.actors.raft.messages import RaftMessage, SetSink
 from coterie.actors.raft.recovery import check_start, finish_installation
 from coterie.actors.raft.settings import Settings
 from coterie.actors.replication.messages import Topology
@@ -58,7 +56,7 @@ from coterie.actors.runtime import Actor, Crash, Message, Ref, run_in_thread
 from coterie.actors.tracing import Traced
 from coterie.commit import commit
 from coterie.mesh.broadcasts.actor import LiveActor, LiveActorMessage
-from coterie.mesh.cache.actor import AwaitHandover, CacheActor, CacheMessage, Offered
+from coterie.mesh.cache.actor import CacheActor, CacheMessage
 from coterie.mesh.cache.mirror import LONGEST_LEASE
 from coterie.mesh.streams import Mesh
 from coterie.node.comparison import Comparison
@@ -86,7 +84,6 @@ from coterie.proto import warning_kinds
 from coterie.proto.gossip_security import Security
 from coterie.proto.raft_messages import FULL
 from coterie.proto.status_warnings import StatusWarning
-from coterie.state.messages import ReleaseEnded, StoreState
 from coterie.transport import local_users
 from coterie.transport.addresses import host_of, is_loopback, leaves_machine, local_ipv4, parse_address
 from coterie.transport.errors import AddressError, BindError
@@ -102,12 +99,9 @@ from coterie.transport.tokens import TokenFile
 if TYPE_CHECKING:
     from coterie.node.archive.archiver import Archiver
 
-STOP_PATIENCE = 5.0  # seconds for each component to stop
+STOP_PATIENCE = 5.0  # Each component has this many seconds to stop.
 LONGER_LOG: Final = 16  # With an archive, the log keeps this many times the default of `trailing_entries`.
-TRANSFER_PATIENCE: Final = 2.0  # seconds for transferring the leadership
-HANDOVER_PATIENCE: Final = 30.0  # seconds for handing the cache over while that makes progress; platforms allow a stop a minute
-SAVE_PATIENCE: Final = 30.0  # seconds for writing the cache to a disk that may hang
-RELEASE_PATIENCE: Final = 1.0  # seconds for releasing the locks of processes that have ended
+SAVE_PATIENCE: Final = 30.0  # Writing the cache may take this many seconds, since the disk may hang.
 
 
 class Components:
@@ -144,24 +138,25 @@ class Components:
     def __init__(self, config: Config, supervisor: ClusterRef, on_crash: Callable[[Crash], None]) -> None:
         self.config, self._supervisor, self.on_crash = config, supervisor, on_crash
         self._log = Log(f"coterie.{config.node_id}.supervisor", config.node_id, "supervisor")
-        self._owner_only = config.development and not config.auth_file and not config.seeds()  # those let others in on purpose
+        # A development node admits only its owner, unless `auth_file` or seeds let others in on purpose.
+        self._owner_only = config.development and not config.auth_file and not config.seeds()
         self.addresses: dict[str, str] = {}
         self.directory: DataDir | None = None
         self.quorum_file = QuorumFile(None)
         self.metrics = Metrics(config.node_id, __version__, config.metric_topics, commit())
         self.health = HealthBoard()
         self.app_handlers: list[Any] = []
-        self.own_handlers: list[Any] = []  # those of them that this node has started
+        self.own_handlers: list[Any] = []  # This node has started these members of `app_handlers` itself.
         self.tls: Tls | None = None
-        self._secret_of_gossip: SecretTls | None = None  # only if `tls` doesn't come from the secret
+        self._secret_of_gossip: SecretTls | None = None  # This field is set only if `tls` doesn't come from the secret.
         self._gossip_security: Security | None = None
         self.tokens: TokenFile | None = None
         self.stores: dict[str, LmdbLog | LmdbBuffer] = {}
         self.reserve = Reserve(self.stores, config.disk_reserve)
-        self._others: dict[str, Ref[Any]] = {}  # {concern: actor}, for actors without an attribute of their own
-        self._closing: list[Callable[[], object]] = []  # functions that close the open components, in the order of opening
+        self._others: dict[str, Ref[Any]] = {}  # This dict maps a concern to its actor, for actors without an attribute of their own.
+        self._closing: list[Callable[[], object]] = []  # These functions close the open components, and are listed in the order of opening.
         self._closing_since = 0.0
-        self.fitness = Fitness()  # the supervisor replaces it, and any thread may read it
+        self.fitness = Fitness()  # The supervisor replaces this value, and any thread may read it.
         self._routine_check: RoutineCheck | None = None
         self.archiver: Archiver | None = None
         self.saves_cache = True
@@ -172,10 +167,10 @@ class Components:
         self.suspicions = Suspicions(self._find_damage, supervisor.send)
         self._saved_cache: SavedCache | None = None
         self._cache_actor: CacheActor | None = None
-        self.client_counters = Counters()  # of the port for clients
+        self.client_counters = Counters()  # These counters belong to the port for clients.
         self.send_clients_away: Callable[[], object] = lambda: None
-        self._only_here: dict[str, str] = {}  # {setting: address that other machines can't reach}
-        self._elsewhere = False  # whether gossip knows members on other machines
+        self._only_here: dict[str, str] = {}  # This dict maps a setting to its address, if other machines can't reach that address.
+        self._elsewhere = False  # This flag is true if gossip knows members on other machines.
 
     @property
     def data_path(self) -> Path | None:
@@ -212,7 +207,7 @@ class Components:
         self._open_raft(log, buffer)
         self._open_membership()
         self._open_publishing()
-        if self.stores:  # only now, since earlier damage fails the start
+        if self.stores:  # The stores report damage only from now on, since earlier damage fails the start.
             self.stores["raft"].report_damage(lambda error: self._supervisor.send(DamageFound(LOG, str(error))))
             self.stores["buffer"].report_damage(lambda error: self._supervisor.send(DamageFound(BUFFER, str(error))))
         self._open_routine_check()
@@ -244,7 +239,8 @@ class Components:
             return MemoryLog(), MemoryBuffer()
         directory = self.directory = DataDir.open(config.data_dir, config.node_id)
         self._closing.append(lambda: self._unlock(directory))
-        if (directory.path / "node.sock").exists():  # the last node was killed, so processes may still trust its mirror of the cache
+        # A leftover socket means that the last node was killed, so processes may still trust its mirror of the cache.
+        if (directory.path / "node.sock").exists():
             time.sleep(LONGEST_LEASE)
         if config.repl_buffer_dir and Path(config.repl_buffer_dir).is_dir():
             refuse_shared(Path(config.repl_buffer_dir), "repl_buffer_dir", trusted=directory.path.stat().st_uid)
@@ -254,7 +250,7 @@ class Components:
             self._log.warning(text, config.repl_buffer_dir, buffer_path)
         self._watch_crashes(directory, buffer_path)
         self._open_quorum_file(directory, buffer_path)
-        self._closing.append(self._save_cache)  # runs when the stores are closed, and the directory is still locked
+        self._closing.append(self._save_cache)  # This step runs after the stores are closed, while the directory is still locked.
         survey = Survey(config, directory, self.quorum_file.now.cluster, self.tls, self._gossip_security)
         opened = open_stores(directory, buffer_path, lambda store: self._closing.append(store.close), survey.ask, config.disk_reserve)
         stores, self.damage, self.repair, self.repair_failure, found_intact = opened
@@ -297,7 +293,7 @@ class Components:
     def _open_archive(self, log: RaftLog) -> None:
         if not self.config.archive:
             return
-        from coterie.node.archive.archiver import Archiver  # It imports `cryptography`.
+        from coterie.node.archive.archiver import Archiver  # The import is local, because the archiver imports `cryptography`.
 
         archiver = self.archiver = Archiver(
             self.config, log, self.raft, self._supervisor, lambda: self.peers.topology, lambda: self.quorum_file.now.cluster
@@ -324,7 +320,7 @@ class Components:
         self.crash = file.read()
         if self.crash:
             self._log.error("the last process of this node crashed, so its files are checked first: %s", self.crash)
-            self._try(partial(note_crash, directory.path, buffer_path), "noting the crash")
+            self.attempt(partial(note_crash, directory.path, buffer_path), "noting the crash")
         file.watch()
         self._closing.append(lambda: file.close(disk_answers=all(store.released for store in self.stores.values())))
 
@@ -334,7 +330,7 @@ class Components:
         save = partial(self._saved_cache.save, self._cache_actor.detach())
         try:
             saving = run_in_thread(f"{self.config.node_id}/stopping", save)
-        except RuntimeError:  # since Python 3.12, an interpreter that is exiting starts no thread
+        except RuntimeError:  # Since Python 3.12, an interpreter that is exiting starts no thread.
             save()
         else:
             saving.get(timeout=SAVE_PATIENCE)
@@ -375,7 +371,7 @@ class Components:
         self._open_comparison(log)
         self.mesh = Mesh(config.node_id, self.tls, self.peers.direct.accept)
         self._closing.append(self.mesh.close)
-        # Before Raft, whose port takes the streams of other members.
+        # This actor starts before Raft, whose port takes the streams of other members.
         self.live = self._others[LiveActor.concern] = self._start(LiveActor, config.node_id, self.mesh, self.on_crash)
         self._stream_limits = StreamLimits(per_host=None if self.tls is not None and self.tls.mutual else CLIENT_STREAMS // 2)
         service = ClusterService(
@@ -505,7 +501,8 @@ class Components:
         self._gossip_security = gossip_security(config, secret)
         self.tokens = open_tokens(config)
         if self._owner_only:
-            if self._gossip_security is None or not self._gossip_security.encrypts:  # UDP doesn't tell who has sent a packet
+            # Gossip needs a private key, because UDP doesn't tell which user has sent a packet.
+            if self._gossip_security is None or not self._gossip_security.encrypts:
                 self._gossip_security = Security(config.cluster_name.encode(), (os.urandom(32),))
             if local_users.lookup() is None:
                 self._log.warning("the other users of this machine can use this node for development; install lsof to keep them out")
@@ -526,7 +523,7 @@ class Components:
         )
         view: MembershipView = self.membership.ask(GetMembership(), timeout=STOP_PATIENCE)
         self.addresses["gossip"] = next(member.addr for member in view.members if member.id == config.node_id)
-        with contextlib.suppress(AddressError):  # a name no longer resolves
+        with contextlib.suppress(AddressError):  # A host name may no longer resolve.
             self._only_here = _loopback_addresses(config)
 
     def _membership_changed(self, view: MembershipView, event: MembershipEvent | None) -> None:
@@ -571,14 +568,10 @@ class Components:
         """Pass on the leader that a go-cluster node has reported. Thread-safe."""
         self._supervisor.send(LeaderReported(term, leader))
 
-    def reads_log(self, node: str) -> bool:
-        """Return False if `node` has reported that it cannot read all of the log."""
-        return self.replication.reads_log(node)
-
     def set_topology(self, topology: Topology) -> None:
         self.peers.topology = self.mesh.topology = topology
         self.health.topology(bool(topology.leader_id), topology.leads)
-        self.peers.tidy()  # if this node has just lost the leadership, the next leader needs the subscribers' positions
+        self.peers.tidy()  # If this node has just lost the leadership, the next leader needs the subscribers' positions.
         self.replication.set_topology(topology)
         self.cache.send(topology)
         self.live.send(topology)
@@ -643,17 +636,17 @@ class Components:
     def note_damage(self, store: Path, stopped: bool = False) -> None:
         """Make the next start check the stores. See `stores.note_damage`."""
         if self.directory is not None:
-            self._try(partial(note_damage, self.directory.path, store, stopped), "noting the damage")
+            self.attempt(partial(note_damage, self.directory.path, store, stopped), "noting the damage")
 
     def note_replacement(self) -> None:
         """Make the next start replace the stores, although they may be intact."""
         if self.directory is not None:
-            self._try(partial(set_mark, self.directory.path, REPLACE, True), "noting the replacement")
+            self.attempt(partial(set_mark, self.directory.path, REPLACE, True), "noting the replacement")
 
     def note_backlog(self, present: bool) -> None:
         """Tell the next start whether a repair would lose unhandled records."""
         if self.directory is not None:
-            self._try(partial(set_mark, self.directory.path, BACKLOG, present), "noting the backlog")
+            self.attempt(partial(set_mark, self.directory.path, BACKLOG, present), "noting the backlog")
 
     def _find_damage(self) -> dict[str, str]:
         findings = check_running(self.directory.path, self.stores["buffer"].path) if self.directory is not None else []
@@ -667,115 +660,21 @@ class Components:
 
     # -- closing --------------------------------------------------------------------------------------------------------------
 
-    def leave_gracefully(self, raft: RaftView, returns: bool) -> None:
-        """Release the locks of ended processes, hand over, and commit the state.
-
-        If `leave_on_stop` is set, also leave the quorum and gossip, unless the node `returns` at once. If a step fails, continue with the
-        next one.
-        """
-        self._try(lambda: self.replication.state.ask(ReleaseEnded(self._supervisor.process), timeout=RELEASE_PATIENCE), "releasing locks")
-        others = self._other_voters(raft) if self.peers.topology.in_quorum else []
-        leads = raft.role == "leader"
-        if others:
-            with contextlib.suppress(CoterieError, pykka.Timeout, pykka.ActorDeadError):
-                leads = self._take_over_late()
-        self._await_cache(transferred=False)  # it may be arriving, or leaving after an earlier transfer
-        if leads and others:
-            self._try(partial(self._hand_over, self.peers.topology.heir(others)), "transferring the leadership")
-        if self.config.leave_on_stop and not returns:
-            if others:
-                self._try(self._leave_quorum, "leaving the quorum")
-            self._try(lambda: self.membership.ask(LeaveGossip(), timeout=STOP_PATIENCE), "leaving gossip")
-        self._try(self._commit_state, "committing the state")
-
-    def _commit_state(self) -> None:
-        """Store the shared state, so that the next start has little to replay."""
-        # A commit needs a thread. Since Python 3.12, an interpreter that is exiting starts none.
-        if self.stores and self.saves_cache and threading.main_thread().is_alive():
-            self.replication.state.ask(StoreState(applied_only=True), timeout=STOP_PATIENCE)
-
-    def _take_over_late(self) -> bool:
-        """Return whether this node leads, and let the cache know if that is news.
-
-        A stopping supervisor sends no topology. But a leader that stops too may just have chosen this node as its heir.
-        """
-        until = time.monotonic() + TRANSFER_PATIENCE
-        view: RaftView = self.raft.ask(GetRaftView(), timeout=1)
-        while view.role in ("candidate", "leader") and not view.ready and time.monotonic() < until:
-            time.sleep(0.02)
-            view = self.raft.ask(GetRaftView(), timeout=1)
-        known = self.peers.topology
-        if view.ready and view.role == "leader" and not (known.leads and known.term == view.term):
-            self.cache.send(Offered(view.term))
-            self.cache.send(attrs.evolve(known, term=view.term, leader_id=view.leader_id, leads=True))
-        return view.role == "leader"
-
-    def _hand_over(self, heir: str | None) -> None:
-        self.raft.ask(TransferLeadership(heir), timeout=TRANSFER_PATIENCE)
-        self._await_cache(transferred=True)
-
-    def _await_cache(self, transferred: bool) -> None:
-        self._try(lambda: self.cache.ask(AwaitHandover(transferred), timeout=HANDOVER_PATIENCE), "handing the cache over")
-
-    def _other_voters(self, raft: RaftView) -> list[str]:
-        """Return the other voters of this node's quorum, [] if it is in none."""
-        voters = [server.id for server in raft.servers if server.id != self.config.node_id and server.suffrage == "voter"]
-        return voters if any(server.id == self.config.node_id for server in raft.servers) else []
-
-    def _leave_quorum(self) -> None:
-        """Ask the leader to remove this node, and retry if the leader changes.
-
-        If the removal failed, the last other voter would have no quorum. A leader that is stopping too removes nobody, so another voter
-        must lead. If all voters are stopping, the quorum stays as it is.
-        """
-        me, until = self.config.node_id, time.monotonic() + STOP_PATIENCE
-        stopping: set[str | None] = set()
-        chances, handovers = 2, 0
-        while True:
-            problem: Exception = NoQuorum("no other node leads")
-            leader, asked = "", None
-            try:
-                view: RaftView = self.raft.ask(GetRaftView(), timeout=1)
-                others = [voter for voter in self._other_voters(view) if voter not in stopping]
-                if not others:
-                    if not stopping or not chances:
-                        return
-                    chances -= 1
-                    stopping.clear()  # a slow voter looks the same
-                    time.sleep(0.5)
-                    continue
-                leader = asked = view.leader_id
-                if leader == me:
-                    # Each voter in turn: the most up-to-date one may be stopping too, and hand the leadership back for ever.
-                    asked = others[handovers % len(others)] if stopping or handovers else self.peers.topology.heir(others)
-                    handovers += 1
-                    self.raft.ask(TransferLeadership(asked), timeout=TRANSFER_PATIENCE)
-                elif address := self.peers.topology.grpc_addr.get(leader, ""):
-                    self.client.leave(address, me, STOP_PATIENCE, f"{me} itself, which stops").get(timeout=STOP_PATIENCE)
-                    return
-            except (CoterieError, pykka.Timeout) as error:
-                if isinstance(error, UnknownMember) and leader != me:  # an earlier attempt removed it
-                    return
-                if isinstance(error, Unreachable) and (leader != me or stopping):
-                    stopping.add(asked)
-                problem = error
-            if time.monotonic() > until:
-                raise problem
-            time.sleep(0.1)
-
     def close(self) -> None:
         """Close everything that is open. Does not raise."""
         self._closing_since = time.monotonic()
         closing, self._closing = self._closing, []
         for step in reversed(closing):
-            self._try(step)
+            self.attempt(step)
 
-    def _try(self, step: Callable[[], object], what: str = "closing") -> None:
+    def attempt(self, step: Callable[[], object], what: str = "closing") -> None:
+        """Run a step whose failure must not keep the node from stopping."""
         try:
             step()
         except pykka.Timeout as error:
             self._log.info("while stopping: %s took longer than %s and was abandoned", what, error)
-        except Exception as error:  # noqa: BLE001 - the node stops anyway, and other nodes notice that
+        except Exception as error:  # noqa: BLE001
+            # The node stops anyway, and other nodes notice that.
             self._log.info("while stopping: %s failed: %s: %s", what, type(error).__name__, error)
 
 

@@ -42,7 +42,7 @@ from coterie.node.events import stopped_quorum
 from coterie.node.fitness import SICKNESSES, Cause, sick_members
 from coterie.node.leader_probe import LeaderProbe, cut_off_members
 from coterie.node.start import Components
-from coterie.node.warnings import REPEAT, Problems, RecentWarnings, WarningSender
+from coterie.node.warnings import REPEAT, Problems, RecentWarnings, WarningSender, old_members
 from coterie.proto import warning_kinds
 from coterie.proto.status_warnings import NO_WARNING, StatusWarning
 from coterie.state.durable.reports import ActorReport
@@ -52,7 +52,7 @@ from coterie.state.tasks.reports import TaskReport
 from coterie.transport import logs
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 
-# Counters of normal operation. The metrics contain them, but the status only shows what was refused, lost or not understood.
+# These counters count normal operation. The metrics contain them, but the status only shows what was refused, lost or not understood.
 ORDINARY: Final = {
     "raft": {
         "elections",
@@ -90,19 +90,19 @@ ORDINARY: Final = {
     "management": {"tls: reloads", "foreign records", "records sent again"},
 }
 
-LEADER_PATIENCE: Final = 2.0  # seconds that a follower waits for the leader's view
-LOCAL_PATIENCE: Final = 1.0  # seconds that this node waits for its own components
-MOST_TOPICS: Final = 10_000  # topics in a status; more would block the publisher for too long
-RECHECK: Final = 1.0  # seconds between checks of this node's warnings while it has any, so that the leader drops them soon
-MAPS_NEARLY_FULL: Final = 0.8  # the share of their limit; the alert in deploy/prometheus has the same
-REPORT_TIMEOUT: Final = 2.0  # seconds for sending them
-LEADERLESS_PATIENCE: Final = 10.0  # seconds without a leader after which a node logs a warning
-STOPPED_PATIENCE: Final = 300.0  # further seconds if clean stops explain that, as in a deploy
+LEADER_PATIENCE: Final = 2.0  # A follower waits this many seconds for the leader's view.
+LOCAL_PATIENCE: Final = 1.0  # This node waits this many seconds for its own components.
+MOST_TOPICS: Final = 10_000  # A status lists at most this many topics. More would block the publisher for too long.
+RECHECK: Final = 1.0  # A node with warnings checks them at this interval, in seconds, so that the leader drops them soon after they end.
+MAPS_NEARLY_FULL: Final = 0.8  # The status warns once the maps use this share of their limit, as does the alert in deploy/prometheus.
+REPORT_TIMEOUT: Final = 2.0  # Sending this node's warnings may take this many seconds.
+LEADERLESS_PATIENCE: Final = 10.0  # A node logs a warning after this many seconds without a leader.
+STOPPED_PATIENCE: Final = 300.0  # If clean stops explain the missing leader, as in a deploy, the warning waits this many seconds longer.
 NO_LEADER_REMEDY: Final = (
     f"{RECOVER}. Otherwise start the voters that are down; if they run, a firewall or the network cuts this node off from them"
 )
 
-# The parts of a status, as the warning about an incomplete one names them.
+# The warning about an incomplete status uses these names for its parts.
 _RAFT, _MEMBERS, _TOPICS, _HANDLERS, _EVENTS, _JOBS = "Raft state", "members", "topics", "handlers", "missed events", "jobs"
 _TASKS, _CACHE, _BROADCASTS = "tasks", "cache", "broadcasts"
 _ACTORS = "actors"
@@ -195,7 +195,7 @@ def _replaced(membership: MembershipView) -> set[str]:
 
     `hosts` no longer lists their address, or a live member has it. Gossip remembers them for a day, and each deploy may add some.
     """
-    if not membership.seeds:  # no lookup has succeeded
+    if not membership.seeds:  # No lookup of `hosts` has succeeded yet.
         return set()
     vacant = membership.seeds.keys() - {member.addr for member in membership.members if member.state in LIVE}
     return {member.id for member in membership.members if member.state == "failed" and member.addr not in vacant}
@@ -302,7 +302,7 @@ def _warnings(
     found += filter(None, (warning_kinds.WRITES_REFUSED(raft.refuses), warning_kinds.NODE_WAITS(raft.waits_for)))
     spares = [row.id for row in rows if row.suffrage == "learner" and row.state in LIVE and META_WANTS in row.meta]
     if len(living) < max(3, wanted_voters(len(living) + len(spares), max_voters)) or not max_voters:
-        spares = []  # some of them should vote
+        spares = []  # These learners are not spares, because some of them should vote.
     for row in rows:
         if row.state == "failed" and row.suffrage == "none":
             found.append(warning_kinds.MEMBER_FAILED(f"member {row.id} at {row.addr} failed"))
@@ -352,13 +352,15 @@ class StatusReporter:
         self._update_meta = update_meta
         self._actors = ActorReporter(components, observed, when_done)
         self._repeats = Repeats(FAILURES_EVERY)
-        self._replication = ReplicationView()  # from the latest check, without topics
+        self._replication = ReplicationView()  # This view comes from the latest check, and has no topics.
         self._failed = False
-        self._check_at = 0.0  # when to check this node's warnings
-        self._led_at = time.monotonic()  # when the node last knew a leader, or started
-        self._leaderless_since: float | None = self._led_at  # None while the node knows a leader.
-        self._log_leaderless_at: float | None = None  # None while the node needs no such warning, infinite once it is logged
-        self._waiting: deque[tuple[float, Callable[[], None]]] = deque()  # (deadline, function that answers without the missing views)
+        self._check_at = 0.0  # This node next checks its warnings at this time.
+        self._led_at = time.monotonic()  # The node last knew a leader, or started, at this time.
+        self._leaderless_since: float | None = self._led_at  # This time is None while the node knows a leader.
+        # The node warns of a missing leader at this time. It is None while no warning is needed, and infinite once it is logged.
+        self._log_leaderless_at: float | None = None
+        # Each pair holds a deadline, and a function that then answers without the missing views.
+        self._waiting: deque[tuple[float, Callable[[], None]]] = deque()
 
     def next_time(self) -> float:
         """Return when to call `on_wake`."""
@@ -373,7 +375,7 @@ class StatusReporter:
                 self._check_leader(now)
                 self._probe_leader()
                 self._clocks.check(self._observed.topology, self._observed.membership.members, now)
-                self._actors.ask()  # for the metrics, and to notice an actor that stands still
+                self._actors.ask()  # This report updates the metrics, and reveals an actor that makes no progress.
             asks = {_HANDLERS: self._ask_publisher(0)}
             if self._components.config.hosts and self._observed.topology.leads:  # No event announces a change of the seeds.
                 asks[_MEMBERS] = self._components.membership.ask(GetMembership(), block=False)
@@ -440,7 +442,7 @@ class StatusReporter:
             now,
         )
         failed = self._components.metrics.failed_tells()
-        errors = ", ".join(sorted(filter(str.isidentifier, failed)))  # clients report these names
+        errors = ", ".join(sorted(filter(str.isidentifier, failed)))  # Only identifiers are shown, because clients report these names.
         recent.counted(
             "tells",
             sum(failed.values()),
@@ -473,7 +475,7 @@ class StatusReporter:
         if not self._can_ask(status.leader_id):
             reply.set(status)
             return
-        try:  # the leader was just elected, and only it knows which voters answer
+        try:  # The leader was just elected, and only the leader knows which voters answer.
             self._ask_leader(status.leader_id, self._patience(message), reply)
         except InvalidRequest as error:
             reply.fail(error)
@@ -524,7 +526,7 @@ class StatusReporter:
 
     def _collect(self, asks: Mapping[str, LightFuture], then: Callable[[Mapping[str, Any], list[str]], None]) -> None:
         """Call `then({name: view}, names without an answer)` within `LOCAL_PATIENCE`."""
-        pending = dict(asks)  # emptied afterwards, because `_waiting` would keep large views in memory
+        pending = dict(asks)  # This copy is emptied afterwards, because `_waiting` would keep large views in memory.
 
         def finish(_: Any = None) -> None:
             if not pending:
@@ -569,9 +571,17 @@ class StatusReporter:
             text = _missing_replicas(raft, membership, len(parse_hosts(hosts)))
             self.problems.set("replicas_missing", warning_kinds.REPLICAS_MISSING(text))
 
+    def _check_versions(self) -> None:
+        """Warn of members that run an unsupported version."""
+        old = old_members(self._observed.topology)
+        first, *others = old or ("",)
+        text = old.get(first, "") + (f". Too old as well: {some(others)}" if others else "")
+        self.problems.set("old_version", warning_kinds.OLD_VERSION(text))
+
     def _own_warnings(self) -> tuple[StatusWarning, ...]:
         now = time.monotonic()
         self._check_maps()
+        self._check_versions()
         return (
             *self._notes.values(),
             *self.problems.warnings(now),
@@ -627,7 +637,8 @@ class StatusReporter:
             raft = views.get(_RAFT)
             if raft is None:
                 raft = observed.raft if _RAFT in late else RaftView(term=observed.raft.term, servers=observed.raft.servers)
-            if observed.stalled or not observed.topology.in_quorum:  # this node learns the leader from gossip
+            # A node that is stalled or outside the quorum learns the leader from gossip.
+            if observed.stalled or not observed.topology.in_quorum:
                 raft = attrs.evolve(raft, term=observed.topology.term, leader_id=observed.topology.leader_id)
             membership = views.get(_MEMBERS, observed.membership)
             self._check_replicas(raft, membership)
@@ -635,7 +646,7 @@ class StatusReporter:
                 observed.me,
                 raft,
                 membership,
-                views.get(_TOPICS, self._replication),  # the latter has all its topics in `left_out`
+                views.get(_TOPICS, self._replication),  # The fallback view has all its topics in `left_out`.
                 observed.topology.mgmt_addr,
                 (note, *self._own_warnings(), *self._incomplete(late)),
                 components.management_counters(),

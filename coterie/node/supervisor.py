@@ -22,7 +22,7 @@ import pykka
 
 from coterie.actors.config import Config
 from coterie.actors.disk.disk_watch import STORES_NOTHING, DiskWatch
-from coterie.actors.disk.lmdb_env import DATA_FILE, Damaged
+from coterie.actors.disk.lmdb_format import DATA_FILE, Damaged
 from coterie.actors.disk.os_errors import storage_errors
 from coterie.actors.disk.presence import OpenFiles, RunningFile
 from coterie.actors.errors import BindFailed, CoterieError, InvalidRequest, StorageError, describe
@@ -31,48 +31,36 @@ from coterie.actors.management.messages import TakeBackup
 from coterie.actors.membership.messages import GetMembership, MembershipView, SetMeta
 from coterie.actors.messages import (
     NO_LEADER,
-    Apply,
     Condition,
-    DeadLetters,
-    DeleteTopics,
     Event,
     GetAddresses,
     GetFailure,
     Here,
-    Join,
     LeaderChanged,
-    Leave,
     MemberFailed,
     MemberJoin,
     MemberLeave,
-    Publish,
-    PublishMany,
     Read,
     RegisterHandler,
-    Requeue,
-    SetRetention,
     Status,
     Subscribe,
-    TransferLeadership,
     Write,
 )
-from coterie.actors.messages.requests import Operate
 from coterie.actors.quorum.manager import QuorumManager
 from coterie.actors.quorum.topology import META_STOPPING, Observed, own_meta
 from coterie.actors.raft.doubt import Outgrown
-from coterie.actors.raft.messages import GetRaftReport, GetRaftView, PeerSeen, RaftView, SetMayLead
+from coterie.actors.raft.messages import GetRaftView, PeerSeen, RaftView, SetMayLead
 from coterie.actors.raft.ready import ElectionStarted
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref, presence, run_in_thread
 from coterie.actors.runtime.futures import then
 from coterie.actors.tracing import TRACING, Traced, TracedPublisher
-from coterie.mesh.broadcasts.messages import LIVE_REQUESTS
-from coterie.mesh.cache.actor import AwaitTakeover, Offered
-from coterie.mesh.cache.messages import CacheChange, CacheRead
+from coterie.mesh.cache.actor import Offered
 from coterie.node.archive.reports import archive_meta
 from coterie.node.backups import Backup
 from coterie.node.call_back import CallBacks
 from coterie.node.catch_up import CatchUp
 from coterie.node.damage import DamageControl
+from coterie.node.departure import Departure
 from coterie.node.differences import Differences
 from coterie.node.events import Elections, Journal
 from coterie.node.fitness import SOLE_VOTER, Cause, Signs, judge
@@ -97,30 +85,23 @@ from coterie.node.metrics_updater import MetricsUpdater
 from coterie.node.reference import ClusterRef
 from coterie.node.replica import as_replica
 from coterie.node.requests import Requests, Router
+from coterie.node.routes import ROUTES, Routes
 from coterie.node.start import Components
 from coterie.node.status import StatusReporter
 from coterie.node.warnings import RECENT, RecentWarnings
 from coterie.proto import warning_kinds
 from coterie.proto.status_warnings import StatusWarning
 from coterie.state.messages import (
-    STATE_COMMANDS,
-    FetchMessages,
-    GetDeliveryRules,
-    ProcessEnded,
     ProcessStarted,
-    StateRead,
-    StopWatch,
-    WatchMap,
-    WatchOwned,
 )
 from coterie.transport.background import NodeThread
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 
-TRACING_PATIENCE: Final = 1.0  # seconds to wait for finished spans when the node stops
-DISK_PATIENCE: Final = 3.0  # seconds for which a stopping node waits to note that in its directory
-CRASH_PATIENCE: Final = 5.0  # seconds to wait for the error of an actor that has ended
-TRACER_EVERY: Final = 0.5  # seconds between checks for a tracer provider
-INTERPRETER_LOG_PAUSE: Final = 60.0  # seconds between two warnings that threads of the application slow the node down
+TRACING_PATIENCE: Final = 1.0  # A stopping node waits this many seconds for finished spans.
+DISK_PATIENCE: Final = 3.0  # A stopping node has this many seconds to record the stop in its directory.
+CRASH_PATIENCE: Final = 5.0  # The supervisor waits this many seconds for the error of an actor that has ended.
+TRACER_EVERY: Final = 0.5  # The supervisor checks for a tracer provider at this interval, in seconds.
+INTERPRETER_LOG_PAUSE: Final = 60.0  # Warnings that the application's threads slow the node down are this many seconds apart.
 SEVERAL_NODES: Final = (
     "each node on a machine needs its own raft_addr, mem_bind and mgmt_addr; gRPC takes the port after mgmt_addr, unless you set grpc_addr"
 )
@@ -144,22 +125,24 @@ class Supervisor(Actor[SupervisorMessage]):
     _damage: DamageControl
     _differences: Differences
     _requests: Requests
+    _routes: Routes
     _disks: DiskWatch
     _status: StatusReporter
     _metrics: MetricsUpdater
 
     def __init__(self, config: Config) -> None:
         super().__init__(config.node_id, self._note_crash)
-        self._own_error: BaseException | None = None  # with which this actor has ended
+        self._own_error: BaseException | None = None  # This is the error with which this actor has ended, if any.
         self._ref = self._actor_ref = ClusterRef(self)
         self.config = config
         self.started = LightFuture()
         self.failed = LightFuture()
         self._ref.ended = then(self.failed, lambda error: error or self._own_error)
-        self.takes_leave = True  # False: stop without notifying the other nodes, as if the process had been killed
-        self.returns = False  # True: the node starts again at once, so `leave_on_stop` doesn't apply
-        self.restart: Callable[[], object] | None = None  # makes the node's process stop it and start it again; None in a thread
-        self.needs_repair = False  # whether the node ends for damage, or a sign of it, which its next start handles
+        self.takes_leave = True  # If this is false, the node stops without notifying the other nodes, as if its process had been killed.
+        self.returns = False  # If this is true, the node starts again at once, so `leave_on_stop` doesn't apply.
+        # This function makes the node's process stop the node and start it again. It is None for a node in a thread.
+        self.restart: Callable[[], object] | None = None
+        self.needs_repair = False  # This flag is true if the node ends because of damage, or a sign of it, which its next start handles.
         self._components = Components(config, self._ref, self._crashed_elsewhere)
         self._files = OpenFiles(())
         self._running: RunningFile | None = None
@@ -167,16 +150,17 @@ class Supervisor(Actor[SupervisorMessage]):
         self._elections = Elections()
         self._journal = Journal(config.node_id, self.log)
         self._router = Router(config.node_id, self.when_done)
-        self._notes: dict[str, StatusWarning] = {}  # warnings for the status, by subject
+        self._notes: dict[str, StatusWarning] = {}  # This dict holds warnings for the status, by subject.
         self._recent = RecentWarnings()
-        self._meta: dict[str, str] = {}  # this node's metadata, as last sent to gossip
-        self._first_crash = LightFuture()  # the error of the first actor that ended for good
+        self._meta: dict[str, str] = {}  # This is the node's metadata, as last sent to gossip.
+        self._first_crash = LightFuture()  # This future gets the error of the first actor that ended for good.
         self._fatal: CoterieError | None = None
-        self._ended: CoterieError | None = None  # set when an actor or thread has ended for good and the node continues without it
-        self._missing: frozenset[str] = frozenset()  # actors that had stopped at the last check, by urn
+        # This error is set when an actor or thread has ended for good, and the node continues without it.
+        self._ended: CoterieError | None = None
+        self._missing: frozenset[str] = frozenset()  # These are the urns of the actors that had stopped at the last check.
         self._stopping = False
-        self._stalled = ""  # why Raft is stalled, "" if it is not
-        self._unreachable = ""  # why a majority can't call this node, "" if it can
+        self._stalled = ""  # This text says why Raft is stalled, or is "" if it is not.
+        self._unreachable = ""  # This text says why a majority can't call this node, or is "" if it can.
         self._tracer_at = 0.0
         self._interpreter: InterpreterWatch | None = None
         self._interpreter_logs = Repeats(INTERPRETER_LOG_PAUSE)
@@ -197,7 +181,7 @@ class Supervisor(Actor[SupervisorMessage]):
     # -- start and stop -------------------------------------------------------------------------------------------------------
 
     def on_start(self) -> None:
-        NodeThread.ended_early(self.config.node_id)  # forget the crashed threads of an earlier node in this process
+        NodeThread.ended_early(self.config.node_id)  # This call discards the crashed threads of an earlier node in this process.
         try:
             self._open_components()
             self._start_helpers()
@@ -242,6 +226,7 @@ class Supervisor(Actor[SupervisorMessage]):
         self._call_backs = CallBacks(components, observed, self.when_done, requested)
         components.peers.call_back = self._call_backs.answer
         self._requests = Requests(components, observed, self._router, self.when_done, self._quorum.left, requested)
+        self._routes = Routes(components, observed, self._requests, self.when_done)
         self._disks = DiskWatch(
             components.stores,
             config.store_timeout,
@@ -308,7 +293,7 @@ class Supervisor(Actor[SupervisorMessage]):
     def _cause_of(self, error: BaseException) -> BaseException:
         """Return why the start failed: for an ActorDeadError, that actor's error."""
         if isinstance(error, pykka.ActorDeadError):
-            with contextlib.suppress(pykka.Timeout):  # an actor that was stopped from outside has no error
+            with contextlib.suppress(pykka.Timeout):  # An actor that was stopped from outside has no error.
                 cause: BaseException = self._first_crash.get(timeout=CRASH_PATIENCE)
                 return cause
         return error
@@ -326,21 +311,22 @@ class Supervisor(Actor[SupervisorMessage]):
         self._stopping = True
         self._components.saves_cache = self._fatal is None and self.takes_leave
         if self.takes_leave:
-            self._components.send_clients_away()  # first, so that their last requests still succeed
-        self.refuse_waiting()  # a peer that stops too may wait for its answer, while this node waits for that peer
+            self._components.send_clients_away()  # The clients leave first, so that their last requests still succeed.
+        self.refuse_waiting()  # A peer that is also stopping may wait for an answer, while this node waits for that peer.
         self._router.close()
-        # First, because the next node may start as soon as the directory is unlocked. In a thread, because the disk may hang.
+        # The stop is recorded first, because the next node may start as soon as the directory is unlocked. A thread records it, because the
+        # disk may hang.
         try:
             run_in_thread(f"{self.node}/stopping", self._note_stop).get(timeout=DISK_PATIENCE)
         except pykka.Timeout:
             pass
-        except RuntimeError:  # since Python 3.12, an interpreter that is exiting starts no thread
+        except RuntimeError:  # Since Python 3.12, an interpreter that is exiting starts no thread.
             self._note_stop()
         if self._interpreter is not None:
             self._interpreter.stop()
         if self.started.error is None and self._fatal is None and self.takes_leave:
             self._components.membership.send(SetMeta(self._meta | {META_STOPPING: "1"}))
-            self._components.leave_gracefully(self._observed.raft, self.returns)
+            Departure(self._components).leave_gracefully(self._observed.raft, self._ref.process, self.returns)
         self._components.close()
         presence.withdraw(cast(ClusterRef, self.ref).process)
         TRACING.finished.drain(TRACING_PATIENCE)
@@ -348,7 +334,7 @@ class Supervisor(Actor[SupervisorMessage]):
             self.failed.set(None)
 
     def _note_stop(self) -> None:
-        if self._files.loss():  # the directory is no longer this node's
+        if self._files.loss():  # The directory no longer belongs to this node.
             self._components.saves_cache = False
         elif self._running is not None:
             self._running.remove(failed=self._fatal is not None)
@@ -384,7 +370,8 @@ class Supervisor(Actor[SupervisorMessage]):
             return Signs(failed=f"the supervisor of {self.config.node_id} has ended")
         if not self.started.done:
             return Signs(starting="this node is starting")
-        leader = self._observed.raft.leader_id if self._unreachable else self._observed.topology.leader_id  # gossip brings no log
+        # An unreachable node counts only Raft's leader, since a leader known from gossip brings it no log entries.
+        leader = self._observed.raft.leader_id if self._unreachable else self._observed.topology.leader_id
         return Signs(
             disk_full="" if self._components.can_store() else STORES_NOTHING,
             disk_stalled=self._stalled,
@@ -431,9 +418,9 @@ class Supervisor(Actor[SupervisorMessage]):
             raise InvalidRequest(
                 f"the supervisor does not accept {kind.__name__}; send a request such as Publish, Write, Read, Join or Status"
             )
-        reply = self.reply_to or LightFuture()  # the sender of a `tell` doesn't read the reply
+        reply = self.reply_to or LightFuture()  # The sender of a `tell` doesn't read the reply.
         if self._fatal is not None and kind is not Status and kind is not Subscribe:
-            reply.fail(self._fatal)  # don't raise the StorageError: it would end this actor, which must report the failure
+            reply.fail(self._fatal)  # Raising the StorageError would end this actor, which must report the failure.
         else:
             respond(self, message, reply)
 
@@ -448,27 +435,6 @@ class Supervisor(Actor[SupervisorMessage]):
             answer = self.on_receive(inner)
             if answer is not LATER:
                 reply.set(answer)
-
-    def _with_whole_cache(
-        self, respond: Callable[[Any, LightFuture], None], message: Leave | TransferLeadership, reply: LightFuture
-    ) -> None:
-        """Delay a request that ends this node's leadership until the cache is here.
-
-        The next leader gets only what this node has.
-        """
-
-        def proceed(_: LightFuture) -> None:
-            try:
-                respond(message, reply)
-            except CoterieError as error:
-                reply.fail(error)
-
-        me = self.config.node_id
-        steps_down = isinstance(message, TransferLeadership) or message.id == me
-        if steps_down and self._observed.topology.leader_id in ("", me):
-            self.when_done(self._components.cache.ask(AwaitTakeover(), block=False), proceed)
-        else:
-            respond(message, reply)
 
     def _readiness(self) -> str:
         fitness = judge(self._signs())
@@ -529,7 +495,8 @@ class Supervisor(Actor[SupervisorMessage]):
             observed.raft = attrs.evolve(observed.raft, role="follower", leader_id="", leader_addr="", ready=False, silent=frozenset())
             self._metrics.raft_changed(observed.raft)
         elif not observed.stalled:
-            asked = components.raft.ask(GetRaftView(), block=False)  # ask, because Raft sends no new view if it still leads
+            # The supervisor must ask, because Raft sends no new view if it still leads.
+            asked = components.raft.ask(GetRaftView(), block=False)
             self.when_done(asked, lambda asked: None if asked.error is not None else self._raft_changed(RaftChanged(asked.get(), [])))
         self._refresh_topology()
 
@@ -656,7 +623,7 @@ class Supervisor(Actor[SupervisorMessage]):
         self._metrics.topology_changed(now)
         observed.topology = now
         self._catch_up.topology_changed()
-        self._update_health()  # before the health checks learn of a leader
+        self._update_health()  # The fitness is updated before the health checks learn of a leader.
         if now != before:
             components.set_topology(now)
             if (now.leader_id, now.grpc_addr.get(now.leader_id)) != (before.leader_id, before.grpc_addr.get(before.leader_id)):
@@ -686,7 +653,8 @@ class Supervisor(Actor[SupervisorMessage]):
             components.raft.send(SetMayLead(fitness.may_lead))
         if fitness.meta() != before.meta():
             components.metrics.unfit(fitness.sickness)
-            components.replication.state.send(self._observed.topology)  # so that it stands aside
+            # The topology is sent again, so that the shared state's actor stands aside if this node is unfit.
+            components.replication.state.send(self._observed.topology)
             self._update_meta(self._observed.topology.leads)
             self._status.report_soon()
 
@@ -713,7 +681,7 @@ class Supervisor(Actor[SupervisorMessage]):
     def _crashed_elsewhere(self, crash: Crash) -> None:
         """Forward a crash to this actor. Runs in the crashed actor's thread."""
         if crash.fatal:
-            with contextlib.suppress(queue.Full):  # keep only the first error
+            with contextlib.suppress(queue.Full):  # The future keeps only the first error.
                 self._first_crash.set(crash.error)
         self.ref.send(crash)
 
@@ -739,7 +707,8 @@ class Supervisor(Actor[SupervisorMessage]):
             self._go_on_without(name.partition("/")[2], warning.wrapped(after=")"), error)
         stopped = {ref.actor_urn: concern for concern, ref in self._components.actors() if concern != "handler" and not ref.is_alive()}
         before, self._missing = self._missing, frozenset(stopped)
-        for urn in before & self._missing:  # missing at two checks; a subscriber whose peer has just left is missing at only one
+        # An actor must be missing at two checks. A subscriber whose peer has just left is missing at only one.
+        for urn in before & self._missing:
             concern = stopped[urn]
             text = f"{concern} of {me} was stopped by code outside the node"
             if concern in FATAL:
@@ -785,17 +754,13 @@ class Supervisor(Actor[SupervisorMessage]):
         observed.raft = RaftView(term=observed.raft.term, servers=observed.raft.servers)
         components.metrics.failed.set(1)
         self._metrics.raft_changed(observed.raft)
-        self._refresh_topology()  # the components and gossip must learn that this node does not lead
+        self._refresh_topology()  # The components and gossip must learn that this node does not lead.
         self._status.report_failure()
         self.failed.set(self._fatal)
 
 
-def _ask(actor: Callable[[Components], Ref[Any]]) -> Callable[[Supervisor, Any, LightFuture], None]:
-    """Return a function that lets another actor answer a request."""
-    return lambda self, message, reply: actor(self._components).ask(message, block=False).pass_to(reply)
-
-
-# Reports from the components, and questions about the node. A failed node still handles these, so that it can show its status.
+# These messages are the components' reports, and questions about the node. A failed node still handles them, so that it can show its
+# status.
 _INTERNAL: Final[dict[type, Callable[[Supervisor, Any], Any]]] = {
     RaftChanged: Supervisor._raft_changed,
     MembershipChanged: Supervisor._membership_changed,
@@ -814,29 +779,9 @@ _INTERNAL: Final[dict[type, Callable[[Supervisor, Any], Any]]] = {
 
 # Each function resolves the reply itself, immediately or later.
 _REQUESTS: Final[dict[type, Callable[[Supervisor, Any, LightFuture], object]]] = {
-    Apply: _ask(lambda components: components.commands),
-    **dict.fromkeys((*STATE_COMMANDS, StateRead), _ask(lambda components: components.replication.state)),
-    **dict.fromkeys((FetchMessages, GetDeliveryRules), _ask(lambda components: components.replication.delivery)),
-    **dict.fromkeys((WatchMap, WatchOwned, StopWatch, ProcessStarted, ProcessEnded), _ask(lambda components: components.replication.state)),
-    **dict.fromkeys((CacheRead, CacheChange), _ask(lambda components: components.cache)),
-    **dict.fromkeys(LIVE_REQUESTS, _ask(lambda components: components.live)),
-    Publish: _ask(lambda components: components.publisher),
-    PublishMany: _ask(lambda components: components.publisher),
-    DeadLetters: lambda self, message, reply: self._components.replication.list_letters(message, reply),
-    Operate: _ask(lambda components: components.replication.operators),
-    Requeue: _ask(lambda components: components.replication.dead_letters),
-    Subscribe: _ask(lambda components: components.events),
+    **dict.fromkeys(ROUTES, lambda self, message, reply: self._routes.respond(message, reply)),
     GetReadiness: lambda self, message, reply: reply.set(self._readiness()),
-    RegisterHandler: lambda self, message, reply: reply.set(self._requests.register(message)),
     Here: Supervisor._respond_here,
-    Write: lambda self, message, reply: self._requests.write(message, reply),
-    Read: lambda self, message, reply: self._requests.read(message, reply),
-    Join: lambda self, message, reply: self._requests.join(message, reply),
-    Leave: lambda self, message, reply: self._with_whole_cache(self._requests.leave, message, reply),
-    TransferLeadership: lambda self, message, reply: self._with_whole_cache(self._requests.transfer, message, reply),
-    DeleteTopics: lambda self, message, reply: self._requests.change_topics(message, reply),
-    SetRetention: lambda self, message, reply: self._requests.change_topics(message, reply),
-    GetRaftReport: lambda self, message, reply: self._requests.report(reply),
     TakeBackup: Supervisor._back_up,
     Replace: lambda self, message, reply: self._differences.replace(message, reply, self.restart is not None),
     Status: lambda self, message, reply: self._status.answer(message, reply),

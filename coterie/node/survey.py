@@ -40,10 +40,10 @@ from coterie.transport.gossip import check_bind
 from coterie.transport.grpc_client import ChannelPool
 from coterie.transport.tls import Tls
 
-PATIENCE: Final = 20.0  # seconds for the others to start and elect a leader, if this node can't run without a repair
-SHORT_PATIENCE: Final = 3.0  # the same if it can. The others may need its vote
-CALL_PATIENCE: Final = 2.0  # seconds
-PAUSE: Final = 0.2  # seconds between attempts
+PATIENCE: Final = 20.0  # If this node can't run without a repair, it waits this many seconds for the others to start and elect a leader.
+SHORT_PATIENCE: Final = 3.0  # If this node can run without a repair, it waits only this many seconds, since the others may need its vote.
+CALL_PATIENCE: Final = 2.0  # One call may take this many seconds.
+PAUSE: Final = 0.2  # Two attempts are this many seconds apart.
 
 
 @attrs.frozen
@@ -97,7 +97,7 @@ class Survey:
         live = {member.id: member.meta for member in view.members if member.state in LIVE and member.id != me}
         sound = sound_members(view.members)
         _, leader = leader_by_gossip(live)
-        if not leader:  # a leader that runs go-cluster doesn't announce itself
+        if not leader:  # A leader that runs go-cluster doesn't announce itself.
             return any(is_foreign(live.get(voter, {})) for voter in voters) and not repair_obstacle(me, voters, sound)
         is_ours = self.cluster in ("", SOME_CLUSTER) or live[leader].get(META_CLUSTER, SOME_CLUSTER) in (self.cluster, SOME_CLUSTER)
         if not is_ours or leader not in sound:

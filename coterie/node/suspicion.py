@@ -16,9 +16,9 @@ from coterie.node.messages import DamageFound, SetProblem
 from coterie.node.warnings import RECENT
 from coterie.proto import warning_kinds
 
-ATTEMPTS: Final = 3  # of a check whose process is killed
-MIN_PAUSE: Final = 60.0  # seconds for which a check that found nothing also covers the same sign
-PAUSE_SHARE: Final = 50  # the same in durations of that check, since commands wait for it
+ATTEMPTS: Final = 3  # A check whose process is killed gets this many attempts.
+MIN_PAUSE: Final = 60.0  # A check that found nothing also covers the same sign for at least this many seconds.
+PAUSE_SHARE: Final = 50  # A check that found nothing covers the sign for this many times its own duration, since commands wait for it.
 
 
 class Suspicions:
@@ -34,7 +34,7 @@ class Suspicions:
         self._report = report
         self._lock = threading.Lock()
         self._damage: dict[str, str] = {}
-        self._cleared: dict[str, float] = {}  # {sign: until when it needs no check}
+        self._cleared: dict[str, float] = {}  # This dict maps a sign to the time until which it needs no check.
         self._start_covers = -math.inf
 
     def found_intact(self) -> None:

@@ -91,9 +91,9 @@ def judged(me: str, standing: Standing, votes: Votes, reports: Mapping[str, Repo
             why = f"it wrote other data than {' and '.join(majority)} for the commands {span.first:,} to {span.last:,}"
             return msgspec.structs.replace(standing, odd=why, overruled=())
     found = {span: votes[span] for each in ballots.values() for span in _differing(votes, each)}
-    if not reports.keys() >= set(voters) - {me}:  # a silent voter may still differ
+    if not reports.keys() >= set(voters) - {me}:  # A voter that has not answered may still differ.
         found |= standing.differences
-    elif found:  # the first difference tells which copies are independent
+    elif found:  # The first difference is kept, because it tells which copies are independent.
         found |= dict(sorted(standing.differences.items())[:1])
     spans = sorted(found)
     del spans[KEPT_DIFFERENCES:-KEPT_DIFFERENCES]

@@ -11,18 +11,29 @@ import threading
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final, NamedTuple
 
+from coterie import __version__
+from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
 from coterie.proto import warning_kinds
-from coterie.proto.earlier_warnings import with_facts
+from coterie.proto.formats import OLDEST_PEER
 from coterie.proto.status_warnings import NO_WARNING, StatusWarning
+from coterie.proto.versions import release_of, unsupported
 from coterie.transport.logs import Log
 
-RECENT: Final = 900.0  # seconds; the alerts in deploy/prometheus cover the same period
-REPEAT: Final = 5.0  # seconds between two reports with the same warnings
-VALID: Final = 3 * REPEAT  # seconds for which the leader shows a report
-MOST_WARNINGS: Final = 10  # of one member in the leader's status
-MOST_CHARACTERS: Final = 1000  # of one such warning
-MOST_REPORTS: Final = 1000  # members whose reports a node keeps
+RECENT: Final = 900.0  # An event counts as recent for this many seconds. The alerts in deploy/prometheus cover the same period.
+REPEAT: Final = 5.0  # A report with the same warnings is repeated after this many seconds.
+VALID: Final = 3 * REPEAT  # The leader shows a report for this many seconds.
+MOST_WARNINGS: Final = 10  # The leader's status shows at most this many warnings of one member.
+MOST_CHARACTERS: Final = 1000  # A member's warning is cut to this many characters.
+MOST_REPORTS: Final = 1000  # A node keeps the reports of at most this many members.
+
+
+def old_members(topology: Topology) -> dict[str, str]:
+    """Return {id: refusal} for the members that run an unsupported version."""
+    return {
+        name: unsupported(f"the node {name}", release_of(topology.reads[name]), __version__)
+        for name in sorted(topology.lacking(OLDEST_PEER))
+    }
 
 
 class Problems:
@@ -36,14 +47,15 @@ class Problems:
 
     def __init__(self, log: Log, measure: Callable[[str, bool], object]) -> None:
         self._log, self._measure = log, measure
-        self._present: dict[str, tuple[StatusWarning, float]] = {}  # {kind: (text, when it ends by itself)}
+        # This dict maps a kind of problem to its text and the time at which it ends by itself.
+        self._present: dict[str, tuple[StatusWarning, float]] = {}
 
     def set(self, kind: str, text: StatusWarning, until: float = math.inf) -> None:
         """Begin or update a problem. An empty `text` ends it."""
         if not text:
             self._present.pop(kind, None)
         else:
-            if kind not in self._present:  # the text may contain a number that changes all the time
+            if kind not in self._present:  # Only the beginning is logged, since the text may contain a number that changes all the time.
                 self._log.warning("%s", text)
             self._present[kind] = text, until
         self._measure(kind, bool(text))
@@ -59,7 +71,7 @@ class RecentWarnings:
     """Stores warnings about past events for `RECENT` seconds. Not thread-safe."""
 
     def __init__(self) -> None:
-        self._warnings: dict[str, tuple[float, StatusWarning]] = {}  # {subject: (time, text)}
+        self._warnings: dict[str, tuple[float, StatusWarning]] = {}  # This dict maps a subject to the time and the text of its warning.
         self._counts: dict[str, int] = {}
 
     def happened(self, subject: str, text: StatusWarning, now: float) -> None:
@@ -70,7 +82,7 @@ class RecentWarnings:
         """Warn if `count` has grown since the last call."""
         if count > self._counts.get(subject, 0):
             self._counts[subject] = count
-            self.happened(subject, with_facts(text).wrapped(f"{count} "), now)
+            self.happened(subject, text.wrapped(f"{count} "), now)
 
     def warnings(self, now: float) -> list[StatusWarning]:
         self._warnings = {subject: warning for subject, warning in self._warnings.items() if now - warning[0] < RECENT}
@@ -87,12 +99,12 @@ def shortened(warnings: Sequence[StatusWarning]) -> tuple[StatusWarning, ...]:
         ]
     return tuple(
         StatusWarning(_cut(warning), warning.facts._replace(text=_cut(warning.facts.text), detail=_cut(warning.facts.detail)))
-        for warning in map(with_facts, warnings)
+        for warning in warnings
     )
 
 
 def _cut(text: str) -> str:
-    text = text.encode(errors="backslashreplace").decode()  # a path or an exception may contain surrogates, which protobuf refuses
+    text = text.encode(errors="backslashreplace").decode()  # A path or an exception may contain surrogates, which protobuf refuses.
     return text if len(text) <= MOST_CHARACTERS else text[: MOST_CHARACTERS - 1] + "…"
 
 
@@ -101,7 +113,8 @@ class MemberWarnings:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._reports: dict[str, tuple[tuple[StatusWarning, ...], float]] = {}  # {member: (warnings, when they expire)}
+        # This dict maps a member to its warnings and the time at which they expire.
+        self._reports: dict[str, tuple[tuple[StatusWarning, ...], float]] = {}
 
     def take(self, member: str, warnings: Sequence[StatusWarning], failed: bool, now: float) -> None:
         """Replace the warnings of a member.
@@ -143,7 +156,7 @@ class WarningSender:
 
     def __init__(self, send: Callable[[str, Sequence[StatusWarning], bool], LightFuture]) -> None:
         self._send = send
-        self._sent: dict[str, _Sent] = {}  # the latest report to each address
+        self._sent: dict[str, _Sent] = {}  # This dict holds the latest report to each address.
 
     def update(self, addresses: Iterable[str], term: int, warnings: Sequence[StatusWarning], failed: bool, now: float) -> None:
         """Send the warnings to those of `addresses` that need them."""
@@ -156,9 +169,9 @@ class WarningSender:
 
 
 def _is_due(last: _Sent, term: int, warnings: tuple[StatusWarning, ...], now: float) -> bool:
-    if not last.call.done:  # a second call could overtake it
+    if not last.call.done:  # A second call could overtake the unfinished one.
         return False
     if (term, warnings) != (last.term, last.warnings):
         return True
-    # An empty report that failed is not repeated, since the warnings before it expire. So an older leader gets only one call.
+    # An empty report that failed is not repeated, since the warnings before it expire.
     return bool(warnings) and now >= last.time + REPEAT

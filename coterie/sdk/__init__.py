@@ -2,5 +2,5 @@
 
 from typing import Final
 
-# The packages below the public interface. Their messages go to the node, and stored tracebacks leave out their frames.
+# These packages lie below the public interface. Their messages go to the node, and stored tracebacks leave out their frames.
 INTERNAL_PACKAGES: Final = ("actors", "durable", "mesh", "node", "sdk", "service", "state", "taskqueue", "topics")

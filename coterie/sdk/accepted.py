@@ -6,7 +6,6 @@ After an unknown outcome, the same request goes to the node with `again`. The no
 from __future__ import annotations
 
 import contextlib
-import time
 from collections.abc import Callable
 from typing import Final
 
@@ -21,9 +20,7 @@ from coterie.sdk.link import Link
 from coterie.state.messages import AppliedBatch, StateCommand, random_id
 from coterie.transport.logs import Log
 
-INQUIRY: Final = 5.0  # seconds for one question about an earlier attempt
-# A node before 0.6.0 gives no reason. It sends this text before the deadline only if it has forgotten the outcome.
-_OLD_TEXT: Final = "an earlier attempt got no answer"
+INQUIRY: Final = 5.0  # A question about an earlier attempt waits this many seconds for its answer.
 
 Answer = Applied | AppliedBatch
 Ending = Answer | Exception
@@ -61,8 +58,8 @@ class Write:
         self._node = node
         self._message = message
         self._if_committed = if_committed
-        self._in_doubt = False  # the log may have it
-        self._committed = False  # the log has it. The node forgets that if it restarts
+        self._in_doubt = False  # This is true while the log may or may not contain the request.
+        self._committed = False  # This is true once the log is known to contain the request. The node forgets that if it restarts.
 
     @property
     def in_doubt(self) -> bool:
@@ -82,7 +79,7 @@ class Write:
             try:
                 raise ending
             finally:
-                del ending  # a cycle through the traceback would keep the message in memory
+                del ending  # Without `del`, a cycle through the traceback would keep the message in memory.
         return ending
 
     def _attempt(self) -> Ending:
@@ -92,7 +89,7 @@ class Write:
     def _send(self) -> Ending:
         try:
             node = self._node()
-            self._in_doubt = True  # already now, because a signal handler may raise
+            self._in_doubt = True  # The flag is set before the request is sent, because a signal handler may raise during `ask`.
             return node.ask(self._message)
         except Indeterminate as error:
             self.unanswered(error)
@@ -102,15 +99,13 @@ class Write:
             return refusal
 
     def _inquire(self) -> Ending:
-        deadline = time.monotonic() + INQUIRY
         try:
             return self._node().ask(attrs.evolve(self._message, again=True, timeout=INQUIRY))
-        except pykka.ActorDeadError as error:  # the caller may continue with another cluster object
+        except pykka.ActorDeadError as error:  # The node has stopped, but the caller may continue with another cluster object.
             return self._unknowable(error) or error
         except Indeterminate as error:
             self.unanswered(error)
-            old_node_forgot = not error.reason and str(error).startswith(_OLD_TEXT) and time.monotonic() < deadline
-            if error.reason not in (FORGOTTEN, RESULT_LOST) and not old_node_forgot:
+            if error.reason not in (FORGOTTEN, RESULT_LOST):
                 raise
             return self._unknowable(error) or self._send()
 

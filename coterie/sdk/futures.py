@@ -49,11 +49,11 @@ class AsyncStream(AsyncIterator[T], Generic[T]):
         if self._stream is None and not self._closing.is_set():
             loop = asyncio.get_running_loop()
             self._stream = stream = await self._subscribe()
-            if self._closing.is_set():  # `close` was called while we waited
+            if self._closing.is_set():  # `close` was called during the wait for the subscription.
                 stream.close()
 
             def wake() -> None:
-                with contextlib.suppress(RuntimeError):  # the loop is closed
+                with contextlib.suppress(RuntimeError):  # The loop may be closed.
                     loop.call_soon_threadsafe(self._changed.set)
 
             stream.on_change(wake)

@@ -14,7 +14,6 @@ from typing import Final, NamedTuple
 
 import msgpack
 
-from coterie.actors.errors import InvalidRequest
 from coterie.actors.messages import Request
 from coterie.actors.runtime import LightFuture, WhenDone
 from coterie.proto.client_names import is_client
@@ -22,12 +21,14 @@ from coterie.proto.packing import pack
 from coterie.state.messages import StateRead
 from coterie.state.ownership import ASK_BEFORE, CLIENTS_ASK_BEFORE, MARGIN, Owned
 
-ASK, LOST = "ask", "lost"  # what a holder must do, see `HolderLease`
-START_PAUSE: Final = 0.1  # seconds between questions about an item whose work waits for its lease
-TICK: Final = 0.005  # least seconds between two checks of all items
-TICK_PER_ITEM: Final = 0.0001  # so that the checks of a thousand turns take a small share of the time
-FEW_QUESTIONS: Final = 4  # that may be open as requests of their own. A request for each of 1,000 tasks would keep a slow node busy
-MAX_QUESTIONS: Final = 512  # in one request
+ASK, LOST = "ask", "lost"  # `HolderLease.step` returns these values to say what a holder must do.
+START_PAUSE: Final = 0.1  # While an item's work waits for its lease, the holder asks the node at this interval, in seconds.
+TICK: Final = 0.005  # At least this many seconds pass between two checks of all items.
+# The pause between checks is this many seconds per item, so that checking a thousand items takes a small share of the time.
+TICK_PER_ITEM: Final = 0.0001
+# Up to this many open questions are requests of their own. A request for each of 1,000 tasks would keep a slow node busy.
+FEW_QUESTIONS: Final = 4
+MAX_QUESTIONS: Final = 512  # One request carries at most this many questions.
 
 
 class HolderPorts(NamedTuple):
@@ -69,8 +70,8 @@ class HolderLease:
 
     def __init__(self, ttl: float, sent: float) -> None:
         self._ttl = ttl
-        self._patience = min(1.0, ttl * MARGIN / 2)  # seconds to wait for an answer
-        self._asked: float | None = None  # when the open question was sent
+        self._patience = min(1.0, ttl * MARGIN / 2)  # The holder waits this many seconds for an answer.
+        self._asked: float | None = None  # The open question was sent at this time. None means that no question is open.
         self.until = sent + ttl * (1 - MARGIN)
         self.wake_at = self.until - ttl * ASK_BEFORE
 
@@ -149,7 +150,7 @@ class Item:
         self.lost, self.gone, self.why = lost if lost is not None else threading.Event(), LightFuture(), ""
         self.over = False
         self.starting: Callable[[bool], object] | None = None
-        self.question: LightFuture | None = None  # the latest one to the node, until its answer arrives
+        self.question: LightFuture | None = None  # This is the latest question to the node, until its answer arrives.
         self.confirming: list[LightFuture] = []
 
     @property
@@ -170,7 +171,8 @@ class LostFlag(Flag):
         seen: Whether somebody has found it set.
     """
 
-    def __init__(self, item: Item, confirm: Callable[[Item], bool]) -> None:  # the state is in the item's event
+    # The base class is not initialized, because the item's event holds the state.
+    def __init__(self, item: Item, confirm: Callable[[Item], bool]) -> None:
         self._item, self._confirm, self.seen = item, confirm, False
 
     def is_set(self) -> bool:
@@ -209,8 +211,9 @@ class Holder:
         self._ports = ports
         self._items: dict[Item, None] = {}
         self._check_at = math.inf
-        self._open = 0  # questions without an answer
-        self._unsent: list[_Question] = []  # they share a request. Each lease counts from before its question came here
+        self._open = 0  # This many questions have no answer yet.
+        # These questions will share one request. Each lease counts from a time before its question was added here.
+        self._unsent: list[_Question] = []
 
     @property
     def wake_at(self) -> float:
@@ -264,7 +267,7 @@ class Holder:
     def wake(self) -> None:
         now = self._ports.now()
         if now >= self._check_at:
-            self._check_at = math.inf  # a step may lower it
+            self._check_at = math.inf  # `_step` may lower this time.
             soonest = min((self._step(item, now) for item in tuple(self._items)), default=math.inf)
             self._check_at = max(now + max(TICK, min(0.1, TICK_PER_ITEM * len(self._items))), min(soonest, self._check_at))
         while self._unsent:
@@ -275,42 +278,36 @@ class Holder:
 
     def _step(self, item: Item, now: float) -> float:
         """Ask the node in time how long the lease lasts. Returns when to check again."""
-        if item.starting is not None and item.question is not None:  # nobody relies on the item yet, so the answer may take long
+        # Nobody relies on the item before its work starts, so a slow answer does no harm.
+        if item.starting is not None and item.question is not None:
             return math.inf
         step = item.lease.step(now)
         if step == LOST:
             self.lose(item, "the node does not answer")
             return math.inf
         if step == ASK:
-            self._ask(item, "held", (*item.owned, item.token, item.ttl))
+            self._ask(item, (*item.owned, item.token, item.ttl))
         return item.lease.wake_at
 
-    def _ask(self, item: Item, op: str, values: tuple[object, ...]) -> None:
+    def _ask(self, item: Item, values: tuple[object, ...]) -> None:
         self._open += 1
-        if op == "held" and self._open > FEW_QUESTIONS:
+        if self._open > FEW_QUESTIONS:
             item.question = LightFuture()
             self._unsent.append(_Question(item, values, item.question))
         else:
-            item.question = self._ports.ask(StateRead(op, pack(values), item.ttl, "local"))
-            self._ports.when_done(item.question, partial(self._answered, item, op))
+            item.question = self._ports.ask(StateRead("held", pack(values), item.ttl, "local"))
+            self._ports.when_done(item.question, partial(self._answered, item))
 
     def _answered_many(self, questions: list[_Question], answer: LightFuture) -> None:
-        if not isinstance(answer.error, InvalidRequest):
-            answers = msgpack.unpackb(answer.get()) if answer.error is None else [None] * len(questions)
-            for question, left in zip(questions, answers, strict=True):
-                question.answer.set(pack(left))
-                self._answered(question.item, "held", question.answer)
-            return
-        for question in questions:  # a node before version 0.10.0 refuses the query
-            self._ports.ask(StateRead("held", pack(question.values), question.item.ttl, "local")).pass_to(question.answer)
-            self._ports.when_done(question.answer, partial(self._answered, question.item, "held"))
+        answers = msgpack.unpackb(answer.get()) if answer.error is None else [None] * len(questions)
+        for question, left in zip(questions, answers, strict=True):
+            question.answer.set(pack(left))
+            self._answered(question.item, question.answer)
 
-    def _answered(self, item: Item, op: str, question: LightFuture) -> None:
+    def _answered(self, item: Item, question: LightFuture) -> None:
         self._open -= 1
-        if question is not item.question:  # it is from before a pause of this process, and the lease would count it from a later question
-            return
-        if isinstance(question.error, InvalidRequest) and op == "held":  # a node of version 0.1.0
-            self._ask(item, "lease", (item.ttl,))
+        # This question predates a pause of the process. The lease would wrongly count its answer from the time of a later question.
+        if question is not item.question:
             return
         item.question, now = None, self._ports.now()
         left = msgpack.unpackb(question.get()) if question.error is None else None
@@ -321,7 +318,7 @@ class Holder:
         else:
             if item.lease.fresh(now, is_client(item.owned.process)):
                 self._start(item, True)
-            elif item.starting is not None:  # the node renews the lease at once
+            elif item.starting is not None:  # The node renews the lease at once, so the holder soon asks again.
                 item.lease.wake_at = min(item.lease.wake_at, now + START_PAUSE)
             self._answer(item, item.valid)
             self._plan(item)

@@ -10,10 +10,10 @@ from typing import Final
 
 LEAST_STEP: Final = 32
 MOST_STEP: Final = 4096
-STEP_TIME: Final = 0.5  # seconds that a step may take beyond the time of a small one
-MOST_FIXED: Final = 1.0  # seconds of a small step that disks and the network may explain
-MOST_CONSTANT: Final = 2.0  # the same, if no step has ever been faster
-SAMPLES: Final = 8  # small steps, of which the fastest counts
+STEP_TIME: Final = 0.5  # A step may take this many seconds longer than a small step.
+MOST_FIXED: Final = 1.0  # Disks and the network may explain up to this many seconds of a small step.
+MOST_CONSTANT: Final = 2.0  # This limit, in seconds, replaces `MOST_FIXED` as long as no step has been faster.
+SAMPLES: Final = 8  # The fastest of this many recent small steps counts.
 
 
 class Pace:
@@ -28,7 +28,8 @@ class Pace:
 
     def __init__(self, first: int, begins_idle: bool = False) -> None:
         self.step = first
-        self._small: deque[float] = deque(maxlen=SAMPLES)  # seconds. Smaller steps would not save this time
+        # These are the seconds that recent small steps took. Even smaller steps would not save this time.
+        self._small: deque[float] = deque(maxlen=SAMPLES)
         self._most_fixed = MOST_CONSTANT if begins_idle else MOST_FIXED
 
     def took(self, seconds: float, size: int) -> None:

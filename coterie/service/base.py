@@ -12,7 +12,6 @@ import attrs
 
 from coterie.actors.config import Config, check_names, project
 from coterie.actors.config.keywords import ConfigKeywords
-from coterie.actors.host_process import late_threads
 from coterie.sdk.calls import shutdown
 from coterie.sdk.link import child_role, ending
 from coterie.service import unstarted
@@ -35,7 +34,6 @@ class ClusterBase(Decorators):
         if "django.conf" not in sys.modules:  # otherwise the settings, which name the project, may not be loaded yet
             project.mark(project.in_production(self.__given), self.__given.is_client)  # a server may connect only at its first request
         ending.prepare(self.__given)
-        late_threads.prepare()
         shutdown.watch_server()
         if self.__given.app_handlers not in (None, [], ()) and not child_role.is_child():
             remind()

@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine
 from datetime import timedelta, tzinfo
-from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, Unpack, overload
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.messages import Each, RegisterHandler, StartAt
-from coterie.actors.messages.fields import Unfit, either
-from coterie.actors.runtime.durations import Duration
+from coterie.actors.messages.requests import RegisterOptions
 from coterie.sdk.link import Link
 from coterie.service.functions import Functions
 from coterie.taskqueue.tasks.options import DEFAULT_QUEUE
@@ -47,14 +46,12 @@ class Decorators:
 
     def on(
         self,
-        topic: str | None = None,
+        topic: str,
         *,
         each: Each | Literal["cluster"] = "node",
         start: StartAt | None = None,
         name: str | None = None,
         type: object = None,  # noqa: A002 - as in `RegisterHandler`
-        topics: str | None = None,
-        start_at: StartAt | None = None,
     ) -> Callable[[F], F]:
         """Call a function with each record of a topic, one at a time.
 
@@ -79,10 +76,7 @@ class Decorators:
             start: Where a new function begins: `now` (the default), or at the `oldest` record that the node still has.
             name: The name under which the node stores the function's position. By default, its own name and the topic.
             type: The type of the records, in place of the parameter's annotation.
-            topics, start_at: Other names for `topic` and `start`.
         """
-        topic = either("topic", topic, "topics", topics)
-        start = either("start", start, "start_at", start_at)
         begins = "now" if start is None else start
         if callable(topic):
             raise TypeError('use @cluster.on("topic"), with the name of the topic')
@@ -248,23 +242,7 @@ class Decorators:
         *,
         name: str | int | UUID | None = None,
         each: Literal["cluster", "key"] | None = None,
-        concurrency: int | None = None,
-        topics: str | None = None,
-        start_at: StartAt | None = None,
-        type: object = None,  # noqa: A002 - as in `RegisterHandler`
-        args: Sequence[object] = (),
-        kwargs: Mapping[str, object] | None = None,
-        finish: bool = False,
-        strict: bool = False,
-        unfit: Unfit = "wait",
-        retries: float | None = None,
-        backoff: Duration | None = None,
-        max_backoff: Duration | None = None,
-        row_budget: int | str | None = None,
-        history: Duration | None = None,
-        history_budget: int | str | None = None,
-        timeout: Duration | None = None,
-        grace: Duration | None = None,
+        **options: Unpack[RegisterOptions],
     ) -> Callable[[C], C]:
         """Let the cluster run a class as an actor, in the processes that run tasks.
 
@@ -285,29 +263,7 @@ class Decorators:
             raise TypeError('use @cluster.actor(name="…"); the name identifies the stored state, so it must outlast the name of the class')
 
         def register(cls: C) -> C:
-            message = RegisterHandler(
-                cls,
-                name,
-                each,
-                start_at,
-                topics,
-                type=type,
-                args=args,
-                kwargs=kwargs or {},
-                grace=grace,
-                concurrency=concurrency,
-                finish=finish,
-                strict=strict,
-                unfit=unfit,
-                retries=retries,
-                backoff=backoff,
-                max_backoff=max_backoff,
-                row_budget=row_budget,
-                history=history,
-                history_budget=history_budget,
-                timeout=timeout,
-            )
-            self._functions.add_actor(message)
+            self._functions.add_actor(RegisterHandler(cls, name, each, **options))
             return cls
 
         return register

@@ -127,7 +127,7 @@ class Functions:
     def add_schedule(self, job: Job) -> None:
         """Add a job named after its function, and keep that one's other schedules.
 
-        The last schedule has the plain name, as in version 0.1.0, which ran only that one.
+        The last schedule has the plain name, under which the cluster has stored it.
         """
         before, further = self.jobs.get(job.name), job.named_by_schedule()
         if further.name in self.jobs:
@@ -266,7 +266,6 @@ class Functions:
 
     def configure(self, config: Config) -> Config:
         """Return the configuration with a handler for each topic function."""
-        shutdown.prepare()
         unstarted.cancel(config.node_id)
         self.loop.use_running()
         if child_role.is_child():

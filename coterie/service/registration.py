@@ -454,14 +454,13 @@ def check_arguments(message: RegisterHandler) -> None:
         raise InvalidRequest('with each="key", the cluster starts an instance for each key; register the class of a ClusterActor')
     if message.unfit != "wait" and not is_actor_class(message.ref):
         raise InvalidRequest("unfit is an option of a class, whose messages the cluster stores; register the class, or leave it out")
-    for name, value in (("finish", message.finish), ("strict", message.strict)):
-        if value is not False and not is_actor_class(message.ref):
-            raise InvalidRequest(f"{name} is an option of a class, whose messages the cluster stores; register the class, or leave it out")
+    if message.strict is not True and not is_actor_class(message.ref):
+        raise InvalidRequest("strict is an option of a class, whose messages the cluster stores; register the class, or leave it out")
     if message.row_budget is not None and not is_actor_class(message.ref):
         raise InvalidRequest("row_budget is an option of a class with rows; register the class, or leave it out")
     if (message.history, message.history_budget) != (None, None) and not is_actor_class(message.ref):
         raise InvalidRequest("history is an option of a class, whose messages the cluster stores; register the class, or leave it out")
-    for option in ("retries", "backoff", "max_backoff", "timeout", "concurrency"):
+    for option in ("backoff", "max_backoff", "timeout", "concurrency"):
         if getattr(message, option) is not None and not is_actor_class(message.ref):
             raise InvalidRequest(f"{option} is an option of a class; register the class, or use the node's repl_attempts and repl_retry")
 

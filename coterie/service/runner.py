@@ -154,7 +154,7 @@ class RunnerActor(Actor[RunnerMessage]):
             self._runner.ended(*message)
         elif isinstance(message, TaskChanges) and self._tasks is not None:
             self._tasks.changed(message)
-        elif isinstance(message, OwnedChanges) and self._jobs is not None:  # a node of version 0.1.0 sends them for tasks too
+        elif isinstance(message, OwnedChanges) and self._jobs is not None:
             self._jobs.changed(message)
         elif isinstance(message, Add):
             for definition in message.definitions:

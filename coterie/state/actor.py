@@ -66,7 +66,7 @@ class StateSettings:
     Attributes:
         timeout: Seconds for requests that set none.
         directory: The data directory, if any.
-        report_every: Commands after which the node reports its position. A leader of version 0.1.0 waits for that, within its window.
+        report_every: Commands after which the node reports its position.
         needs_copy: The first state must come from another node. An operator may have chosen that over what the commands give.
     """
 
@@ -96,7 +96,6 @@ class Neighbours:
     read_index: Callable[[str, float], LightFuture]
     confirm: Callable[[], LightFuture]
     renew: Callable[[str, tuple[str, ...], float], LightFuture]
-    all_read: Callable[[int], bool]
     refusal: Callable[[], CoterieError | None]
     fetch_state: FetchState | None
     report: Callable[[int, int, tuple[StatusWarning, ...], dict[str, int]], object]
@@ -134,7 +133,6 @@ class StateActor(Actor[StateMessage]):
             confirm=others.confirm,
             renew=self._renew,
             ask_outcomes=others.ask_outcomes,
-            all_read=others.all_read,
             refusal=others.refusal,
             has_ended=partial(presence.has_ended, settings.directory),
             has_begun=partial(presence.has_begun, settings.directory),

@@ -12,6 +12,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Container, Iterable
 from functools import partial
+from itertools import count
 from typing import Final
 
 import msgpack
@@ -39,34 +40,21 @@ from coterie.actors.runtime.futures import succeeded
 from coterie.proto import warning_kinds
 from coterie.proto.command import STATE_TOPIC, UnknownCommand, decode_command
 from coterie.proto.errors import WireError
-from coterie.proto.formats import FORMAT_7, FORMAT_8, FORMAT_9, FORMAT_14, NEWEST_FORMAT
+from coterie.proto.formats import FORMAT_14, NEWEST_FORMAT, OLDEST_PEER
 from coterie.proto.packing import pack
 from coterie.proto.record_batch import Record
 from coterie.proto.status_warnings import StatusWarning
 from coterie.state import queries
 from coterie.state.clients import Clients
-from coterie.state.commands import (
-    ACQUIRING,
-    ACTOR_OPS,
-    ADDING,
-    GATED,
-    GROWING,
-    JOB_OPS,
-    LOCKING,
-    STORE_OPS,
-    TASK_OPS,
-    WINDOWED,
-    Command,
-    decode,
-    encode,
-    format_needed,
-)
+from coterie.state.codec import decode, encode
+from coterie.state.commands import ACQUIRING, ACTOR_OPS, ADDING, GROWING, LOCKING, STORE_OPS, TASK_OPS, WINDOWED, Command
 from coterie.state.declarations import Effect, ops_with
 from coterie.state.digests import Digests, Span
 from coterie.state.durable import node as actor_node
 from coterie.state.durable import reports as actor_reports
-from coterie.state.durable.commands import KEYS, BeginFormat, FireTimers
-from coterie.state.formats import TaskFormat
+from coterie.state.durable.commands import FireTimers
+from coterie.state.durable.messages import KEYS
+from coterie.state.formats import FormatGate
 from coterie.state.jobs import reports as job_reports
 from coterie.state.leading import DELAY, Leading
 from coterie.state.limit_warnings import evicted_replies, reached_limits
@@ -96,7 +84,6 @@ from coterie.state.needs import NeedReports
 from coterie.state.ports import Ports
 from coterie.state.processes import Processes
 from coterie.state.space import largest_uses
-from coterie.state.standing_aside import StandingAside
 from coterie.state.state import SharedState
 from coterie.state.stores import node as store_node
 from coterie.state.stores import reports as store_reports
@@ -105,12 +92,12 @@ from coterie.state.tables import BrokenReference
 from coterie.state.tasks import reports as task_reports
 from coterie.state.tasks.commands import LEAVING, Work
 from coterie.state.tasks.node import TaskNode
+from coterie.state.unfit_node import StandingAside
 from coterie.state.watches import StateWatches
 
 PROPOSAL_TIMEOUT: Final = 5.0  # seconds for the node's own commands; it proposes them again if they have had no effect
 REPLY_WAIT: Final = 0.1  # seconds for which the answer to a stored ask waits for the actor's reply. See `StateCommand.awaits`
 MAX_BULK_READS: Final = 1024  # reads of whole maps that may wait for the thread that answers them
-NEWER_OPS: Final = frozenset({*TASK_OPS, *JOB_OPS})  # of format 5
 RELEASING: Final = frozenset({"release", "break_lock", "expire_lock"})  # they read the disk only for the lock of a worker for keys
 TABLE_OPS: Final = frozenset(
     {*TASK_OPS, *STORE_OPS, *ACTOR_OPS, "end_process", "expire_leases", *RELEASING}
@@ -160,7 +147,8 @@ class StateCore:
         self._leading = Leading(self.state, ports, self._propose)
         self._watches = StateWatches(node, self.state, ports, self.progress)
         self._tasks = TaskNode(node, self.state, ports, self._propose, self._processes.is_attached)
-        self._format = TaskFormat(node, self.state, ports, self._propose, self._admit, limits or SetLimits())
+        self._format = FormatGate(node, self.state, ports, self._propose_for_format, self._admit, limits or SetLimits())
+        self._format_sessions = count(1)
         self._stores = store_node.StoreNode(self.state, ports)
         self._actors = actor_node.ActorReads(node, self.state, ports, self.progress, self._propose)
         self._aside = StandingAside(node, ports, self._propose, self.progress)
@@ -232,8 +220,6 @@ class StateCore:
         self._reads.flush(now)
         self._proposals.flush()
         if own_thread and now >= self._actors.wake_at:
-            if now >= self._format.wake_at:  # first, so that the due timers of an earlier version's backup get their seeds
-                self._format.check(now)
             self._actors.check(now)
         self._watches.flush(now, own_thread)
 
@@ -296,16 +282,6 @@ class StateCore:
 
     def _command(self, message: StateCommand, reply: LightFuture) -> None:
         request = _request(message, reply)
-        if self.state.format < NEWEST_FORMAT and self.progress.error is None and not request.ops.isdisjoint(ACTOR_OPS):
-            needs = max(FORMAT_9, *(format_of(data) for op, data in request.commands if op in ACTOR_OPS))
-            if needs > self.state.format:
-                self._format.hold(message, reply, needs, check_timeout(message.timeout, self._timeout))
-                return
-        if self.state.format < FORMAT_8 and self.progress.error is None and not request.ops.isdisjoint(GATED):
-            needs = max(format_of(data) for op, data in request.commands if op in GATED)
-            may_hold = self.state.format < max(FORMAT_7, needs)
-            if may_hold and self._format.hold(message, reply, needs, check_timeout(message.timeout, self._timeout)):
-                return
         self._tasks.passing(request.commands)
         self._admit(message, reply, request)
 
@@ -331,9 +307,7 @@ class StateCore:
 
     def _admit(self, message: StateCommand, reply: LightFuture, request: Request | None = None, of_node: bool = False) -> None:
         request = request or _request(message, reply)
-        request.newer = not self.state.tasks.used and not request.ops.isdisjoint(NEWER_OPS)
-        request.newer |= not self.state.maps.has_positions and "move_positions" in request.ops
-        request.has_room = self.state.format >= FORMAT_8 and len(self.state.tasks.queues) < self.state.tasks.limits.task_names
+        request.has_room = len(self.state.tasks.queues) < self.state.tasks.limits.task_names
         if request.ops == {"work"} and (of_node or all(_leaves(data) for _, data in request.commands)):
             request.ops = {"leave"}  # it acquires nothing, so a full disk must not refuse it
         if not message.again:  # otherwise an error would wrongly say that nothing was changed
@@ -348,7 +322,16 @@ class StateCore:
                 self._check_not_odd()
             if self.uncommitted and not request.continues and not request.ops.isdisjoint(ADDING):
                 raise Overloaded(f"{self._node} takes no new work, and nothing was changed: {self.uncommitted}")
-        self._proposals.add(request)
+        if self.state.format < NEWEST_FORMAT and self._must_wait(request):
+            self._format.hold(message, reply, _format_needed(request), check_timeout(message.timeout, self._timeout))
+        else:
+            self._proposals.add(request)
+
+    def _must_wait(self, request: Request) -> bool:
+        """Return whether a request must wait for its format, and isn't refused anyway."""
+        if self._format.lets_pass(_format_needed(request)):
+            return False
+        return request.again or not request.is_new_work or self._ports.refusal() is None
 
     def _check_not_odd(self) -> None:
         """Raise an error if the answer would come from a state that the others lack."""
@@ -370,17 +353,21 @@ class StateCore:
         """Propose a command of the node itself."""
         reply = LightFuture()
         try:
-            # A node of an earlier version would stop at it.
-            if format_needed(command) > self.state.format and not isinstance(command, BeginFormat):
-                raise InvalidRequest(f"{type(command).__name__} needs a format of the log that has not begun")
             message = StateCommand(*encode(command), session=session, number=1 if session else None, timeout=PROPOSAL_TIMEOUT)
-            if isinstance(command, FireTimers):
-                # Ticks may use half of the disks' reserve. Before format 14 they may use all of it, since retries would stop with them.
-                message.continues = True
-                message.frees = self.state.format < FORMAT_14
+            message.continues = isinstance(command, FireTimers)  # Ticks may use half of the disks' reserve.
             self._admit(message, reply, of_node=True)
         except CoterieError as error:
             reply.fail(error)
+        return reply
+
+    def _propose_for_format(self, command: Command, timeout: float) -> LightFuture:
+        """Propose a command of `FormatGate`. Its session lets it survive an election."""
+        reply = LightFuture()
+        if self.progress.error is not None:
+            reply.fail(HandlerFailed(f"the change was not applied, because {self.progress.error}"))
+            return reply
+        session = f"{self._origin.hex()}-format-{next(self._format_sessions)}"
+        self._proposals.add(_request(StateCommand(*encode(command), session=session, number=1, timeout=timeout), reply))
         return reply
 
     def apply(self, records: Iterable[Record], entry: int = 0, time: float = 0.0, until: float = math.inf) -> None:
@@ -426,8 +413,7 @@ class StateCore:
         if state.tasks.used:
             self._tasks.applied(state.changes, now, self._leads and index >= self.progress.stored)
         self._stores.applied(state.changes, now, self._leads and index >= self.progress.stored)
-        if state.format >= FORMAT_9:
-            self._actors.applied(state.changes)
+        self._actors.applied(state.changes)
         self.needs.applied(state.changes)
         self._watches.take(state.changes)
         state.changes.clear()
@@ -628,6 +614,10 @@ def _request(message: StateCommand, reply: LightFuture) -> Request:
     if message.frees is True:
         request.growing -= MAY_FREE
     return request
+
+
+def _format_needed(request: Request) -> int:
+    return max([OLDEST_PEER, *(format_of(data) for op, data in request.commands if op in ACTOR_OPS)])
 
 
 def _finished(answer: bytes | Callable[[], bytes]) -> bytes:

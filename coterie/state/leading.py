@@ -10,7 +10,6 @@ from coterie.actors.errors import NotLeader
 from coterie.actors.raft.messages import ReadPoint
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
-from coterie.proto.formats import FORMAT_5
 from coterie.state.commands import RETRY, BeginTerm, Expire, ExpireLeases, ExpireMany
 from coterie.state.expiry import KeyTimers
 from coterie.state.leases import LeaderLeases
@@ -143,7 +142,7 @@ class Leading:
         return now + RETRY
 
     def _expire(self, keys: list[Expire]) -> None:
-        if len(keys) > 1 and self._ports.all_read(FORMAT_5):
+        if len(keys) > 1:
             self._propose(ExpireMany(list(keys)), None)
         else:
             for key in keys:

@@ -63,14 +63,13 @@ class LeaderLeases:
         """Let all leases start afresh, except those whose end is already proposed."""
         self._leases.clear()
 
-    def renew(self, node: str, now: float, processes: Collection[str] = ()) -> int | None:
+    def renew(self, node: str, now: float, processes: Collection[str]) -> int | None:
         """Renew the leases of a node's processes.
 
         Between receiving the request and sending the answer, the caller must confirm with a quorum that this node leads in its term.
 
         Args:
-            processes: Empty for a node of version 0.1.0, which renews for all its processes. A node's clients have a request
-                of their own.
+            processes: The attached processes of the node, or else its clients, which have a request of their own.
 
         Returns:
             The revision that the node must have applied before the renewal counts. None if the renewal is refused: the node should retry.
@@ -82,7 +81,7 @@ class LeaderLeases:
         named = frozenset(processes)
         for each in nodes:
             for process in state.ownership.processes(each):
-                if not named or process in named:
+                if process in named:
                     self._leases[each, process] = _Lease([(state.revision, now)])
         return state.revision
 

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 from coterie.proto.formats import FORMAT_8
 from coterie.state.declarations import Effect, declare
-from coterie.state.standing import CONTINUES, FROM_TASK
+from coterie.state.work_origin import CONTINUES, FROM_TASK
 from coterie.transport.tokens import Role
 
 UNLIMITED: Final = 1 << 50  # bytes that no disk holds

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from coterie.actors.buffer.storage import AFTER_ALL, RowChange, Storage, rows_between
-from coterie.state.commands import of_row
+from coterie.state.codec import of_row
 from coterie.state.maps import MapTable, StoredValue
 from coterie.state.table_kinds import REBUILT, Kind, Scope
 from coterie.state.tables import pack, sorted_in_parts, text_key, unpack

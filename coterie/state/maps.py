@@ -54,7 +54,6 @@ class MapTable(dict[str, dict[str, StoredValue]]):
     Attributes:
         size: Bytes in all maps, as `limits` count them.
         expiring: The number of keys with a time to live.
-        has_positions: Whether this copy has applied a `MovePositions`, which shows that the log has format 5.
     """
 
     def __init__(self, changed: Callable[[KeyChanged], object]) -> None:
@@ -62,7 +61,6 @@ class MapTable(dict[str, dict[str, StoredValue]]):
         self._changed = changed
         self.limits = BEFORE_FORMAT_8
         self.size = self.expiring = 0
-        self.has_positions = False
         self.written = 0  # as in `Tables`
         self.unsaved: set[tuple[str, str]] | None = None  # the keys that have changed since the last commit. None: there was none
 

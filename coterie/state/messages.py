@@ -1,7 +1,7 @@
 """The messages with which the application's side uses the shared state.
 
     applied = cluster.ref.ask(request(PutKey("flags", "a", b"1")))
-    commands.decode_result(applied.result)
+    codec.decode_result(applied.result)
 
 `queries` describes the reads.
 """
@@ -19,19 +19,19 @@ from coterie.actors.host_process import forks
 from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.messages import Apply, Consistency, Read, Request
 from coterie.actors.runtime import LightFuture
-from coterie.proto.formats import FORMAT_5, FORMAT_6, FORMAT_7, FORMAT_8, FORMAT_9, FORMATS, VERSIONS
+from coterie.proto.formats import FORMAT_5, FORMAT_7, FORMATS, OLDEST_PEER, VERSIONS
 from coterie.proto.packing import pack
-from coterie.state import standing
+from coterie.state import work_origin
 
 if TYPE_CHECKING:
     from coterie.state.commands import Command
 
 MAX_REQUEST: Final = 2 << 20  # bytes. A value in a map may have 1 MiB, whatever `max_payload` is
-MAX_LARGE_REQUEST: Final = 17 << 20  # bytes of a `BatchOfFormat7`, whose last command may have a value of 16 MiB
+MAX_LARGE_REQUEST: Final = 17 << 20  # bytes of a `LargeBatch`, whose last command may have a value of 16 MiB
 MAX_BATCH: Final = 128  # commands in a `StateBatch`; the cluster remembers this many of one session
 MAX_BATCH_BYTES: Final = 1 << 18  # a batch ends with the command that exceeds this
-# The commands of format 5 that travel in a `TaskBatch`. This never grows, because the version of a later command shows its format.
-_IN_TASK_BATCH: Final = frozenset({"enqueue", "work", "end_attempt", "advance_tasks", "change_tasks", "change_job"})
+# Even one of these commands travels in a `StateBatch`, since their senders expect an `AppliedBatch`.
+_ALWAYS_BATCHED: Final = frozenset({"enqueue", "work", "end_attempt", "advance_tasks", "change_tasks", "change_job"})
 _FORMAT_OF: Final = {pack(version): form for form, version in VERSIONS.items() if form > FORMAT_5}
 
 
@@ -39,15 +39,15 @@ _FORMAT_OF: Final = {pack(version): form for form, version in VERSIONS.items() i
 class StateCommand(Apply):
     """Apply a command to the shared state of every node.
 
-    Returns Applied. Pass its `result` to `commands.decode_result`.
-    Raises the same errors as `Apply`, and InvalidRequest while a member runs a version without the shared state.
+    Returns Applied. Pass its `result` to `codec.decode_result`.
+    Raises the same errors as `Apply`, and VersionMismatch while a member can't read the format that the command needs.
 
     Attributes:
         moves: The sender is a client. If this node takes long, the client sends the command to another node too.
-        continues: Accepted work needs it, so it may use half of `disk_reserve`. Nodes before 0.5.0 ignore this field.
-        frees: It asks for a turn, or is a checkpoint that frees space. It may use all of the reserve. Nodes before 0.7.0 ignore this field.
+        continues: Accepted work needs it, so it may use half of `disk_reserve`.
+        frees: It asks for a turn, or is a checkpoint that frees space. It may use all of the reserve.
         awaits: The ticket of an ask that this batch sends. The node holds its answer back for a moment, to add the actor's reply as
-            `AppliedBatch.replies`. Nodes before 0.11.0 ignore this field.
+            `AppliedBatch.replies`.
     """
 
     _shown_as: ClassVar[str] = "change of the shared state"
@@ -63,46 +63,24 @@ class StateBatch(StateCommand):
     """Apply several commands, each with its own outcome. Returns AppliedBatch.
 
     The log gets the usual record for each command. They share a session, and have the numbers from 1 on.
-    `data` is the msgpack list of their `op` and `data`. A node of an earlier version raises VersionMismatch.
+    `data` is the msgpack list of their `op` and `data`.
     """
 
 
 @attrs.define(slots=True)
-class TaskBatch(StateBatch):
-    """A `StateBatch` of commands for tasks or of a `ChangeJob`, even of a single one.
-
-    A node of version 0.1.0 doesn't know this class, and raises VersionMismatch. It would propose a `StateCommand` that it can't apply.
-    """
+class LargeBatch(StateBatch):
+    """A `StateBatch` of up to `MAX_LARGE_REQUEST` bytes. Only subclasses are sent."""
 
 
-@attrs.define(slots=True)
-class NewTaskBatch(TaskBatch):
-    """A `TaskBatch` that needs format 6. Version 0.2.0 doesn't know it."""
+def _named(name: str, base: type[StateBatch]) -> type[StateBatch]:
+    return type(name, (base,), {"__slots__": (), "__module__": __name__})
 
 
-@attrs.define(slots=True)
-class BatchOfFormat7(StateBatch):
-    """A `StateBatch` that needs format 7. Version 0.3.0 doesn't know it."""
-
-
-@attrs.define(slots=True)
-class BatchOfFormat8(StateBatch):
-    """A `StateBatch` that needs format 8. Version 0.4.0 doesn't know it."""
-
-
-def _batch_of(form: int) -> type[StateBatch]:
-    """Return the class for a format from 9 on. Earlier nodes refuse its name."""
-    return type(f"BatchOfFormat{form}", (BatchOfFormat7,), {"__slots__": (), "__module__": __name__})
-
-
-_BATCHES: Final[dict[int, type[StateBatch]]] = {
-    FORMAT_5: TaskBatch,
-    FORMAT_6: NewTaskBatch,
-    FORMAT_7: BatchOfFormat7,
-    FORMAT_8: BatchOfFormat8,
-    **{form: _batch_of(form) for form in FORMATS if form >= FORMAT_9},
-}
-STATE_COMMANDS: Final[tuple[type[StateCommand], ...]] = (StateCommand, StateBatch, *_BATCHES.values())
+# The name of a batch's class tells its format, so a node refuses a batch whose commands it could not apply.
+_BATCHES: Final = {form: _named(f"BatchOfFormat{form}", LargeBatch) for form in FORMATS if form >= FORMAT_7}
+# Processes of the oldest peer also send these classes, and those of the formats before `OLDEST_PEER`.
+_TASK_BATCHES: Final = (_named("TaskBatch", StateBatch), _named("NewTaskBatch", StateBatch))
+STATE_COMMANDS: Final[tuple[type[StateCommand], ...]] = (StateCommand, StateBatch, *_TASK_BATCHES, *_BATCHES.values())
 
 
 @attrs.define(eq=False)
@@ -154,23 +132,23 @@ def request(command: Command, timeout: float | None = None) -> StateCommand:
     Its reply has `index` and `result`, whether it is an Applied or an AppliedBatch.
     """
     with IMPORTING:  # a service without maps, locks and jobs needs neither the commands nor msgspec
-        from coterie.state.commands import encode
+        from coterie.state.codec import encode
 
     message = request_encoded([encode(command)], timeout)
-    message.continues = standing.continues()
+    message.continues = work_origin.continues()
     return message
 
 
 def check_size(message: StateCommand, size: int) -> None:
     """Raise PayloadTooLarge if a request's data may not have `size` bytes."""
-    most = MAX_LARGE_REQUEST if isinstance(message, BatchOfFormat7) else MAX_REQUEST
+    most = MAX_LARGE_REQUEST if isinstance(message, LargeBatch) else MAX_REQUEST
     if size > most:
         raise PayloadTooLarge(f"the request has {size} bytes, and the limit is {most}; store less")
 
 
 def unknown_batch(batch: StateBatch) -> VersionMismatch:
     """Return the error for a batch whose class the node doesn't know."""
-    row = FORMATS[next((form for form, kind in _BATCHES.items() if kind is type(batch)), FORMAT_5)]
+    row = FORMATS[next((form for form, kind in _BATCHES.items() if kind is type(batch)), OLDEST_PEER)]
     return VersionMismatch(
         f"the node runs a version of coterie without {row.features}; nothing was changed: upgrade it to {row.release} or later"
     )
@@ -183,12 +161,12 @@ def format_of(data: bytes) -> int:
 
 
 def request_encoded(commands: Sequence[tuple[str, bytes]], timeout: float | None) -> StateCommand:
-    """Like `request`, for up to `MAX_BATCH` results of `commands.encode`."""
+    """Like `request`, for up to `MAX_BATCH` results of `codec.encode`."""
     session = random_id(8)
     form = max(format_of(data) for _, data in commands)
-    if form > FORMAT_5 or commands[0][0] in _IN_TASK_BATCH:
-        return _BATCHES[form]("batch", pack(commands), session=session, number=1, timeout=timeout)
-    if len(commands) == 1:
+    if form >= FORMAT_7:
+        return _BATCHES[max(form, OLDEST_PEER)]("batch", pack(commands), session=session, number=1, timeout=timeout)
+    if len(commands) == 1 and form == FORMAT_5 and commands[0][0] not in _ALWAYS_BATCHED:
         return StateCommand(*commands[0], session=session, number=1, timeout=timeout)
     return StateBatch("batch", pack(commands), session=session, number=1, timeout=timeout)
 
@@ -223,7 +201,7 @@ class FetchMessages(Request[bytes]):
     Attributes:
         after: The last handled message of the mailbox.
         revision: The records follow the actor's positions as of this revision.
-        keeps_outcomes: As in a `Checkpoint`. Nodes before 0.8.0 ignore this field.
+        keeps_outcomes: As in a `Checkpoint`.
     """
 
     harmless = True
@@ -244,7 +222,6 @@ class DeliveryRules:
     attempts: int = 10
     letters: str = "dead-letters"
     max_payload: int = 1 << 20
-    doubles: bool = False  # whether `retry` doubles with each attempt. Only the options of a class set this
 
 
 @attrs.define(frozen=True)
@@ -270,7 +247,7 @@ class WatchMap(Request[bool]):
         after: The receiver has the map as of this revision, from another node. If this node remembers the later changes, the first message
             has only these.
         group: A random name that the watches of one receiver share. Such a watch gets no message only to lower its age.
-            The watch of the map "" gets `MapsConfirmed` for the whole group instead. Nodes before 0.3.0 ignore this field.
+            The watch of the map "" gets `MapsConfirmed` for the whole group instead.
     """
 
     map: str
@@ -318,7 +295,7 @@ class MapChanges:
         snapshot: `changes` has all keys of the map, sorted. Other keys no longer exist.
         live: The node follows a leader. Otherwise the map may have changed elsewhere.
         confirmed: With these changes, the copy has all that was committed this many seconds after the receiver's previous answer.
-            Relative times hold even if a message is delayed. May be negative. None from a node of version 0.1.0.
+            Relative times hold even if a message is delayed. May be negative.
         part, rows: The number of a part of a large snapshot, from 1 on, and the msgpack of its changes.
             The message with `snapshot` follows. It has the number of the last part, and the changes to apply to the parts.
         grouped: The node knows `WatchMap.group`, so the age of an idle copy comes with `MapsConfirmed`.
@@ -364,7 +341,7 @@ class OwnedChanges:
         snapshot: `owned` has everything that the process owns, and `jobs` has all jobs.
             The token is 0 for registrations of jobs, and while the process waits for a lock.
         skipped: Changes when the cluster is restored from a backup.
-        rows: The msgpack of `JobRecord.row` for each of `jobs`, in a stream of jobs. None from a node of version 0.1.0.
+        rows: The msgpack of `JobRecord.row` for each of `jobs`, in a stream of jobs.
     """
 
     owned: tuple[tuple[str, str, int, int], ...]
@@ -384,7 +361,7 @@ class TaskChanges:
         tasks: The msgpack of the `TaskRecord` of each task that it has got or should stop, if that still runs there.
         lost: ("task", id) and ("worker", name) of the attempts and registrations that it has lost.
         snapshot: `tasks` has all that run in the process, or a part of them if they are large.
-        upgraded: Format 6 has begun.
+        upgraded: The node always sets it. A worker of the oldest peer would otherwise leave out fields of its commands.
     """
 
     tasks: bytes
@@ -466,10 +443,7 @@ class RenewLease:
     """Ask the leader to renew the leases of a node's processes.
 
     Returns the revision that the node must have applied before the renewal counts. Raises NotLeader.
-
-    Attributes:
-        processes: Empty from a node of version 0.1.0, which means all.
     """
 
     node: str
-    processes: tuple[str, ...] = ()
+    processes: tuple[str, ...]

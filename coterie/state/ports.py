@@ -27,7 +27,6 @@ class Ports(ChannelPorts):
         propose_entry: Sends a whole entry to the publisher.
         confirm: Asks Raft to confirm that this node leads. Returns a future of ReadPoint.
         renew(leader, processes, timeout): Sends `RenewLease` to a leader, which may be this node. Returns the future of its answer.
-        all_read: Returns whether all members read this format of the log. Only a leader knows.
         has_ended: Returns True if an absent process is proven dead. It reads the disk.
         has_begun(process, id, token): Returns True if a process has left proof that it began this attempt. It reads the disk.
         may_block: Returns False in a thread that must not wait for the disk, and so reads no tables.
@@ -44,7 +43,6 @@ class Ports(ChannelPorts):
     propose: Callable[[ProposeCommands], bool]
     confirm: Callable[[], LightFuture]
     renew: Callable[[str, tuple[str, ...], float], LightFuture]
-    all_read: Callable[[int], bool]
     has_ended: Callable[[str], bool]
     has_begun: Callable[[str, str, int], bool] = lambda process, task_id, token: False
     propose_entry: Callable[[ProposeEntry], bool] = lambda entry: False

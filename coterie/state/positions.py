@@ -11,10 +11,11 @@ from typing import Final
 
 from coterie.proto.client_names import is_client
 from coterie.proto.packing import pack
-from coterie.state.commands import NOTHING, Done, MovePositions, PutKey, Result, Taken, encode
+from coterie.state.codec import encode
+from coterie.state.commands import NOTHING, Done, MovePositions, PutKey, Result, Taken
 from coterie.state.locks import LockTable
 from coterie.state.maps import MapTable
-from coterie.state.messages import StateCommand, TaskBatch, random_id
+from coterie.state.messages import StateBatch, StateCommand, random_id
 
 PREFIX: Final = "coterie.on/"  # of the lock and the map, before the function's name
 # The keys of the map. Each value is a decimal number.
@@ -28,7 +29,6 @@ MAX_MOVED: Final = 2000  # topics in one command
 def move(maps: MapTable, locks: LockTable, command: MovePositions, index: int) -> Result:
     """Apply a `MovePositions`."""
     name, token, positions, last, sender = command
-    maps.has_positions = True
 
     def stored(key: str) -> int:
         entry = maps.entry(name, key)
@@ -62,5 +62,5 @@ def number(value: bytes | None) -> int:
 
 
 def move_request(name: str, token: int, positions: Mapping[str, int], last: bool = True, sender: str = "") -> StateCommand:
-    """Return the request for a `MovePositions`, which a node of 0.1.0 refuses."""
-    return TaskBatch("batch", pack([encode(MovePositions(name, token, dict(positions), last, sender))]), session=random_id(8), number=1)
+    """Return the request for a `MovePositions`."""
+    return StateBatch("batch", pack([encode(MovePositions(name, token, dict(positions), last, sender))]), session=random_id(8), number=1)

@@ -13,8 +13,8 @@ from functools import partial
 from typing import Final
 
 from coterie.actors.runtime import LightFuture, gather, presence
+from coterie.state.absent_processes import REGISTRATIONS, ending
 from coterie.state.commands import BeginTerm, Command, EndProcess
-from coterie.state.lapsing import REGISTRATIONS, ending
 from coterie.state.leases import NodeLease
 from coterie.state.ownership import ASK_BEFORE, RENEWALS, UNTIMED_TTL, Items, Owned
 from coterie.state.ports import Ports
@@ -119,12 +119,6 @@ class Processes:
         if self.state.token(self._node, owned) != token:
             return False if self.state.revision >= token else None  # a node that has just started may not know the grant yet
         return self._left(self._lease.end(owned.process, ttl), ttl)
-
-    def seconds_left_for_all(self, ttl: float) -> float | None:
-        """Like `seconds_left`, for a process of version 0.1.0, which names no item."""
-        owners = self.state.ownership.processes(self._node)
-        ends = [self._lease.end(process, ttl) for process in self._attached if process in owners]
-        return None if self.releases_attached else self._left(min(ends, default=-math.inf), ttl)
 
     def _left(self, end: float, ttl: float) -> float | None:
         left = end - self._ports.now()

@@ -23,7 +23,6 @@
     peek    [name, start, stop]
                             the first `tasks.peeking.Page` of this slice of the waiting tasks
     peek_more [name, cursor]  the next one
-    lease   [ttl]           the same for any item of the node; processes of version 0.1.0 ask this
     format  []              the format of the log that the commands have begun
     age     []              seconds since the node's copy was last known to be current
     session [session, first number, count, after]
@@ -147,7 +146,6 @@ QUERIES: Final[dict[str, Callable[..., Any]]] = {
     "peek_more": lambda node, name, rest: peeking.resume(node.state.tasks, name, rest),
     "held": _held,
     "held_many": lambda node, *questions: [_held(node, *each) for each in questions],
-    "lease": lambda node, ttl: node.processes.seconds_left_for_all(ttl),
     "format": lambda node: node.state.format,
     "age": lambda node: node.age,
     "progress": lambda node: (node.state.index, node.state.skipped, node.state.epoch),

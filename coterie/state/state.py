@@ -19,6 +19,7 @@ from coterie.actors.errors import InvalidRequest, StorageError
 from coterie.proto.command import UnknownCommand
 from coterie.proto.command_state import MAX_CHUNK
 from coterie.proto.formats import FORMAT_5, FORMAT_6, FORMAT_7, FORMAT_8, FORMAT_9, FORMAT_10, NEWEST_FORMAT
+from coterie.state.codec import decode, encode_result, of_row
 from coterie.state.commands import (
     ACTOR_OPS,
     NOTHING,
@@ -49,11 +50,9 @@ from coterie.state.commands import (
     SkipTo,
     Taken,
     UnregisterJob,
-    decode,
-    encode_result,
-    of_row,
 )
 from coterie.state.declarations import DECLARED
+from coterie.state.durable import checkpoints, deletion, timer_rules
 from coterie.state.durable.calls import ReportCalls
 from coterie.state.durable.commands import (
     BEGIN_FORMAT,
@@ -83,7 +82,6 @@ from coterie.state.map_tables import MapRows
 from coterie.state.maps import KeyChanged, MapTable, StoredValue, sorted_keys
 from coterie.state.messages import format_of
 from coterie.state.ownership import Lost, Owned, Ownership
-from coterie.state.standing import CONTINUES
 from coterie.state.stores.commands import AddPart, DeleteStored, ExpectParts, ExpireStored, IncrStored, PutStored, TouchStored
 from coterie.state.stores.entries import STORE_ROWS
 from coterie.state.stores.table import StoreChanged, StoreTable
@@ -101,6 +99,7 @@ from coterie.state.tasks.commands import (
 )
 from coterie.state.tasks.store import TASK_ROWS
 from coterie.state.tasks.table import TaskTable
+from coterie.state.work_origin import CONTINUES
 
 SNAPSHOT: Final = 1  # version of the snapshot's format; a later one may append values to rows that earlier versions can ignore
 CHUNK_BYTES: Final = 1 << 20
@@ -159,13 +158,13 @@ class SharedState:
             **dict.fromkeys(BEGIN_FORMAT.values(), lambda command, index: Done(index)),  # `apply` begins the format
             RegisterActor: self._register_actor,
             SendMail: self.actors.send,
-            Checkpoint: self.actors.checkpoint,
+            Checkpoint: partial(checkpoints.checkpoint, self.actors),
             SentOutbox: self.actors.outputs.sent_outbox,
-            DeleteActor: self.actors.delete,
+            DeleteActor: partial(deletion.delete, self.actors),
             KeyCommits: self.actors.commit_keys,
             RecallKeys: self.actors.recall_keys,
-            FireTimers: self.actors.fire_timers,
-            FireWaits: self.actors.fire_waits,
+            FireTimers: partial(timer_rules.fire_timers, self.actors),
+            FireWaits: partial(timer_rules.fire_waits, self.actors),
             ReportCalls: self.actors.report_calls,
             ReviewActors: self.actors.review,
             ExpireRows: self.actors.expire_rows,

@@ -21,7 +21,6 @@ from sortedcontainers import SortedList
 from coterie.actors.buffer.dispensable import DISPENSABLE
 from coterie.actors.buffer.storage import Row, RowChange, Storage, rows_between
 from coterie.actors.errors import StorageError
-from coterie.moved import pickled_as_in_0_10
 from coterie.state.table_kinds import DIGEST_BYTES, KINDS, Kind, Scope, kind_at, table_name
 
 V = TypeVar("V")
@@ -53,7 +52,6 @@ def sorted_in_parts(items: Iterable[Any]) -> Iterator[Any]:
     return iter(parts[0] if len(parts) == 1 else heapq.merge(*parts))
 
 
-@pickled_as_in_0_10
 class BrokenReference(StorageError):
     """A row is missing to which another row or a count refers: damage, or a bug."""
 

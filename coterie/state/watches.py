@@ -21,7 +21,6 @@ from coterie.actors.commands.progress import CommandProgress
 from coterie.actors.errors import describe
 from coterie.actors.runtime import LightFuture
 from coterie.proto.client_names import is_client
-from coterie.proto.formats import FORMAT_5
 from coterie.proto.packing import pack
 from coterie.state.commands import RETRY
 from coterie.state.jobs.table import JobChanged
@@ -313,7 +312,7 @@ class TaskWatch(WatchQueue):
                 size += task.size
         self._rest = bool(self._ids)
         lost = tuple((each.owned.kind, each.owned.name) for each in changes if isinstance(each, Lost))
-        return TaskChanges(msgspec.msgpack.encode(tasks), lost, self._in_snapshot, state.format > FORMAT_5)
+        return TaskChanges(msgspec.msgpack.encode(tasks), lost, self._in_snapshot, upgraded=True)
 
 
 _WATCHED: Final = frozenset({KeyChanged, LockGranted, TaskAssigned, Lost, JobChanged})

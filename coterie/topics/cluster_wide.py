@@ -24,7 +24,8 @@ from coterie.actors.messages import DeadLetter
 from coterie.proto.packing import pack
 from coterie.sdk.link import Link
 from coterie.sdk.shared.keeper import Confirm, LeaveLock, Locks, Take, TaskLock
-from coterie.state.commands import Done, decode_result
+from coterie.state.codec import decode_result
+from coterie.state.commands import Done
 from coterie.state.messages import StateRead, outcomes_of
 from coterie.state.positions import BEGUN, PREFIX, move_request
 from coterie.topics.function import TopicFunction
@@ -42,6 +43,7 @@ class TurnHandler(HandlerActor):
     """The handler of a function with `each="cluster"` in one process."""
 
     takes_turns = True
+    on_receive_forwards = True
 
     def __init__(self, function: TopicFunction, node: Link, locks: Locks) -> None:
         self._function = copy.copy(function)  # the nodes of a `LocalCluster` share the original

@@ -6,7 +6,6 @@ import contextlib
 import re
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
-from fnmatch import fnmatchcase
 from functools import partial
 from inspect import Parameter
 from typing import Any, Final, Literal, cast, get_args, get_origin
@@ -181,8 +180,6 @@ class TopicFunction:
             raise RejectRecord(str(error)) from None
 
     def handle_sync(self, topic: str, data: bytes, record: Record) -> None:
-        if not fnmatchcase(topic, self.handler_topics):  # only from a node with an earlier version
-            return
         headers = record.headers
         if headers and REQUEUED in headers and headers.get(FOR_HANDLER) != self.handler_name:
             return  # another handler had failed on this record

@@ -168,6 +168,7 @@ class _KeepsRecords(HandlerActor):
     """Stops after its actor, and does not count that as a failed attempt."""
 
     function: ActorFunction
+    on_receive_forwards = True
 
     def _actor_registry_entry(self) -> None:  # type: ignore[override]
         """Stay out of `stop_all`, which would stop this handler before its actor."""

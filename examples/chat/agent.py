@@ -65,7 +65,7 @@ class Draft:
     exchange: Exchange
 
 
-@cluster.actor(name="chat", each="key", strict=True, timeout="10m", grace="30s", history="7d")
+@cluster.actor(name="chat", each="key", timeout="10m", grace="30s", history="7d")
 class Conversation(AsyncClusterActor[int]):
     """The model gets only the rows of `messages` after the number in the state."""
 

@@ -153,7 +153,7 @@ Chat = LocalActor[int]
 def chat(monkeypatch: pytest.MonkeyPatch) -> Iterator[Chat]:
     """A conversation that must end with a history that models accept."""
     monkeypatch.setattr(model, "PAUSE", 0)
-    with LocalActor(Conversation, key="ada", strict=True) as chat:
+    with LocalActor(Conversation, key="ada") as chat:
         yield chat
         rows = chat.rows(Conversation.messages).items()
         for _, row in rows:

@@ -30,7 +30,7 @@ class Progress:
 
 
 # Both actors have the order's id as their key.
-@cluster.actor(name="payment", each="key", strict=True, max_backoff="10s", history="7d")
+@cluster.actor(name="payment", each="key", max_backoff="10s", history="7d")
 class Payment(ClusterActor[Balance]):
     """If the bank raises, the step runs again. Its idempotency key comes from the order, so the bank acts once."""
 
@@ -48,7 +48,7 @@ class Payment(ClusterActor[Balance]):
             self.state.refunded = self.state.charged
 
 
-@cluster.actor(name="order", each="key", strict=True, max_backoff="10s", history="7d")
+@cluster.actor(name="order", each="key", max_backoff="10s", history="7d")
 class Order(ClusterActor[Progress]):
     def place(self, article: str, cents: int, patience: float) -> Status:
         """Give the bank and the courier `patience` seconds each. A repeat gets the same answer."""

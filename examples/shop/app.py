@@ -36,7 +36,7 @@ class Order:
     articles: dict[str, int]
 
 
-@cluster.actor(name="stock", each="key", strict=True, history="7d")
+@cluster.actor(name="stock", each="key", history="7d")
 class Stock(ClusterActor[Shelf]):
     def restock(self, count: int) -> None:
         self.state.available += count
@@ -64,7 +64,7 @@ class Stock(ClusterActor[Shelf]):
         self.reserve(customer, count)
 
 
-@cluster.actor(name="cart", each="key", strict=True, history="7d")
+@cluster.actor(name="cart", each="key", history="7d")
 class Cart(ClusterActor[dict[str, int]]):
     def put(self, article: str, count: int) -> dict[str, int]:
         self.node.actor_named("stock", Stock, key=article).ask(Stock.reserve, self.key, count)

@@ -11,8 +11,8 @@ from .app import Cart, Order, Refused, Shelf, Stock, app, cluster
 @pytest.fixture
 def actors() -> Iterator[LocalActors]:
     with LocalActors() as actors:
-        actors.register(Stock, name="stock", each="key", strict=True)
-        actors.register(Cart, name="cart", each="key", strict=True)
+        actors.register(Stock, name="stock", each="key")
+        actors.register(Cart, name="cart", each="key")
         actors.actor_named("stock", Stock, key="book").ask(Stock.restock, 5)
         actors.actor_named("stock", Stock, key="pen").ask(Stock.restock, 1)
         yield actors

@@ -18,7 +18,7 @@ class Plan:
     zone: str = "UTC"
 
 
-@cluster.actor(name="subscription", each="key", strict=True, history="7d")  # a bill outlasts outages of the database or bank
+@cluster.actor(name="subscription", each="key", history="7d")  # a bill outlasts outages of the database or bank
 class Subscription(ClusterActor[Plan]):
     def activate(self, cents: int, zone: str) -> None:
         self.state = Plan(cents, zone)

@@ -13,7 +13,8 @@ from collections import deque
 from pathlib import Path
 
 from coterie import Cluster, CoterieError
-from coterie.state.commands import Done, decode_result, encode
+from coterie.state.codec import decode_result, encode
+from coterie.state.commands import Done
 from coterie.state.messages import MAX_BATCH, request_encoded
 from coterie.state.stores.commands import PutStored
 from tests.support.waiting import eventually

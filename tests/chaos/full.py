@@ -34,12 +34,31 @@ from coterie.state.commits import stored_state
 from tests.chaos.filling import PATIENCE, ROOT, Server, add_messages, add_results, anonymous_mebibytes, check_results, drain
 from tests.support.alarms import assert_replicas_agree
 from tests.support.ports import free_address
-from tests.support.releases import checkout
+from tests.support.releases import COMMITS, checkout
 from tests.support.waiting import eventually
 
 MOST_MEBIBYTES = 400
 CHECKING = {"check_interval": "60s"}  # the shortest at which a check keeps its usual pace
-RELEASES = {"0.4.0": "d521e642", "0.5.0": "14081bf0", "0.6.0": "852ee6f4"}
+RELEASES = ("0.4.0", "0.5.0", "0.6.0")
+LAST_CLIENT = COMMITS["0.11.0"]  # Later clients refuse the nodes of these releases.
+# That client runs this program with its own helpers. It fills a node, takes a backup, and stops the node.
+FILL = """
+import signal, subprocess, sys
+from pathlib import Path
+from tests.chaos.filling import Server, add_messages, add_results
+
+old, home, results, messages, *flags = sys.argv[1:]
+server = Server(Path(home, "directory"), *flags, source=Path(old))
+server.start()
+try:
+    with server.connect() as cluster:
+        add_results(cluster, range(int(results)), budget=128 << 20)
+        add_messages(cluster, range(int(messages)))
+    backup = "backup", Path(home, "backup"), "--data", server.directory
+    subprocess.run([sys.executable, "-m", "coterie", *backup], cwd=old, check=True, stdout=subprocess.DEVNULL)
+finally:
+    server.stop(signal.SIGTERM)
+"""
 
 
 @contextlib.contextmanager
@@ -91,8 +110,8 @@ def working(server: Server) -> Iterator[None]:
     print(f"    meanwhile {len(times):,} messages, the slowest in {max(times, default=0):.2f} s", flush=True)
 
 
-def command(*words: object, source: Path = ROOT) -> None:
-    subprocess.run([sys.executable, "-m", "coterie", *map(str, words)], cwd=source, check=True, stdout=subprocess.DEVNULL)
+def command(*words: object) -> None:
+    subprocess.run([sys.executable, "-m", "coterie", *map(str, words)], cwd=ROOT, check=True, stdout=subprocess.DEVNULL)
 
 
 def addresses(gossip: str = "", raft: str = "") -> list[str]:
@@ -178,20 +197,15 @@ def has_tables(directory: Path) -> bool:
 
 
 def upgrade(version: str, home: Path, results: int, messages: int) -> None:
-    old = checkout(RELEASES[version], home / "old")
+    old = checkout(COMMITS[version], home / "old")
     raft = free_address()
     flags = "--id", "n1", "--bootstrap", *addresses(raft=raft)
-    first = Server(home / "directory", *flags, source=old)
     restored = Server(home / "restored", *flags, **CHECKING)
+    with step(f"{version} stores {results:,} results and {messages:,} messages"):
+        arguments = map(str, (old, home, results, messages, *flags))
+        subprocess.run([sys.executable, "-c", FILL, *arguments], cwd=checkout(LAST_CLIENT, home / "client"), check=True)
     with contextlib.ExitStack() as stack:
-        first.start()
-        stack.callback(first.stop)
-        with step(f"{version} stores {results:,} results and {messages:,} messages"), first.connect() as cluster:
-            add_results(cluster, range(results), budget=128 << 20)
-            add_messages(cluster, range(messages))
-        command("backup", home / "backup", "--data", first.directory, source=old)
-        first.stop(signal.SIGTERM)
-        first = Server(first.directory, *flags, **CHECKING)
+        first = Server(home / "directory", *flags, **CHECKING)
         with step("start this version, and kill it at its first write"):
             first.start()
             stack.callback(first.stop)

@@ -18,10 +18,6 @@ from tests.support.processes.nodes import Delivery, Node, node_of, pause_process
 from tests.support.processes.template import Template, template
 
 WORKERS: Final = 2
-# Version 0.1.0 logs this when the leader's snapshot overtakes a state of its own, and goes on. Today's code has no such file.
-OVERTAKEN_STATE: Final = re.compile(
-    r"Traceback .*\n(?:  .*\n)*  File .*/replication/buffer_writer\.py.*\n(?:  .*\n)*ValueError: .* it is older than the stored state .*\n"
-)
 
 
 class Worker(Node):
@@ -83,9 +79,9 @@ class Host(Node):
         return all(worker.running for worker in self.workers)
 
     def logs(self) -> str:
-        """Return the output of the workers and of the node, without `OVERTAKEN_STATE`."""
+        """Return the output of the workers and of the node."""
         paths = self.directory / f"{self.name}.stderr", self.data / "node.log"
-        return OVERTAKEN_STATE.sub("", "".join(path.read_text() for path in paths if path.exists()))
+        return "".join(path.read_text() for path in paths if path.exists())
 
     def deliveries(self) -> dict[str, list[Delivery]]:
         """Return the deliveries. A life also ends with the node's process, after which a worker may get records again.

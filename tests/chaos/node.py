@@ -1,6 +1,6 @@
 """The chaos test's worker: `tests.support.processes.worker` with clients.
 
-The tests of upgrades run this package with an earlier version too, so the clients use only the public API.
+The tests of upgrades run this package with the previous release too, so the clients use only the public API.
 """
 
 from __future__ import annotations
@@ -8,21 +8,18 @@ from __future__ import annotations
 import dataclasses
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-import coterie
 from coterie import Cluster, Status
 from tests.chaos import registers
+from tests.chaos.actor_clients import ActorClient
 from tests.chaos.cache import SUFFIX, CacheClient
 from tests.chaos.clients import Client, Flood, History, Publisher, Retrier, left_open
 from tests.chaos.keys import MAP, KeyClient
 from tests.chaos.locks import JOB_SOCKET, LOCK_SOCKET, JobClient, LockClient
+from tests.chaos.payments import PayingClient
 from tests.chaos.registers import MapClient, RegisterClient, Registers
 from tests.support.processes.worker import Worker, main
-
-if TYPE_CHECKING:
-    from tests.chaos.actor_clients import ActorClient
-    from tests.chaos.payments import PayingClient
 
 
 class ChaosWorker(Worker):
@@ -55,9 +52,8 @@ class ChaosWorker(Worker):
                 MapClient(service, commands, worker, 0, pause),
                 KeyClient(service, history, worker, 0, 3 * pause),
                 LockClient(service, history, worker, 0, pause, Path(path).with_name(LOCK_SOCKET)),
+                CacheClient(service, History(path + SUFFIX), worker, 0, pause),
             )
-            if hasattr(service, "cache"):  # since 0.3.0
-                self.clients += (CacheClient(service, History(path + SUFFIX), worker, 0, pause),)
             if job and self.job is None:
                 self.job = JobClient(service, history, worker, 0, pause, Path(path).with_name(JOB_SOCKET))
                 self.job.register()
@@ -129,8 +125,6 @@ class ChaosWorker(Worker):
         return self.tasks.task.get_result(label).status()
 
     def do_actors_begin(self, folder: str, worker: str) -> Any:
-        from tests.chaos.actor_clients import ActorClient  # versions before 0.6.0 can't import it
-
         assert self.service is not None
         self.actors = ActorClient(self.service, Path(folder), worker)
         self.actors.start()
@@ -146,8 +140,6 @@ class ChaosWorker(Worker):
         return dataclasses.asdict(self.actors.books())
 
     def do_payments_begin(self, folder: str, worker: str) -> Any:
-        from tests.chaos.payments import PayingClient  # versions before 0.7.0 can't import it
-
         assert self.service is not None
         self.payments = PayingClient(self.service, Path(folder), worker)
         self.payments.start()
@@ -191,11 +183,6 @@ class ChaosWorker(Worker):
 
     def serve(self) -> None:
         super().serve()
-        if coterie.__version__ in ("0.1.0", "0.2.0"):  # in these, a `put` that returns during `stop` doesn't wait for the view
-            for client in self.clients:
-                if isinstance(client, MapClient):
-                    client.stopping.set()
-                    client.join(60)
         for sender in (self.actors, self.payments):
             if sender is not None:
                 sender.stop()

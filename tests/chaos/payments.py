@@ -1,4 +1,4 @@
-"""Keys and a named actor that pass money through asks, tells and timers. Version 0.7.0 can run them too.
+"""Keys and a named actor that pass money through asks, tells and timers.
 
 A payer asks the mint for the money. It asks an account to take half, and a timer tells the account about the other half.
 """

@@ -20,15 +20,9 @@ import msgpack
 
 import coterie
 from coterie import Indeterminate, RunLost
+from coterie.state import messages
 from tests.chaos.clients import REFUSED
-from tests.support.processes.preload import has_package
 from tests.support.waiting import eventually
-
-# The upgrades run this module with earlier releases too.
-if has_package("state"):
-    from coterie.state import messages
-else:
-    from coterie.actors.state import messages
 
 TTL: Final = 3.0  # seconds; shorter than many faults, so that leases end
 KEYS: Final = 60  # all clients share them

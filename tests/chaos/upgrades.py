@@ -13,20 +13,15 @@ from tests.support.processes.nodes import CommandFailed, Node
 from tests.support.waiting import eventually
 
 MISSED = 200  # entries; many more than the log keeps
-# The clients use the release's own version of these helpers. Up to 0.5.0, they had other names.
-EARLIER_NAMES = {"waiting.py": "waiting", "processes/worker.py": "product.worker", "processes/checks.py": "product.checks"}
 
 
 def with_current_clients(root: Path) -> Path:
     """Copy this package and the helpers of its clients into the checkout of a release."""
     shutil.copytree(Path(__file__).parent, root / "tests" / "chaos", dirs_exist_ok=True, ignore=shutil.ignore_patterns("__pycache__"))
     support = root / "tests" / "support"
-    has_earlier_names = not (support / "processes").exists()
     (support / "processes").mkdir(parents=True, exist_ok=True)
     for path in ("__init__.py", "lines.py", "processes/__init__.py", "processes/template.py", "processes/preload.py"):
         shutil.copy(Node.source / "tests" / "support" / path, support / path)
-    for path, module in EARLIER_NAMES.items() if has_earlier_names else ():
-        (support / path).write_text(f"import sys\nimport tests.{module} as earlier\nsys.modules[__name__] = earlier\n")
     return root
 
 

@@ -30,7 +30,7 @@ def order_with(*steps: str, done: list[str]) -> Any:
 def test_a_changed_step_without_a_patch_stops_the_order_until_a_rollback(steps: tuple[str, ...]) -> None:
     done: list[str] = []
     first = order_with("charge", "mail", done=done)
-    with LocalActor(first, strict=True) as order:
+    with LocalActor(first) as order:
         order.tell(first.place)
         order.deploy(order_with(*steps, done=done))
         with pytest.raises(PathChanged):
@@ -62,8 +62,8 @@ def cart_that_asks(choose: Any) -> Any:
 def test_a_caller_needs_a_patch_to_ask_a_renamed_method() -> None:
     first = cart_that_asks(lambda node: Stock.take)
     with LocalActors() as actors:
-        actors.register(Stock, name="stock", strict=True)
-        actors.register(first, name="cart", strict=True)
+        actors.register(Stock, name="stock")
+        actors.register(first, name="cart")
         cart = actors.actor_named("cart", first)
         cart.tell(first.buy)
         actors.deploy(cart_that_asks(lambda node: Stock.reserve), name="cart")
@@ -111,7 +111,7 @@ def started(directory: Path) -> Cluster:
 def test_idle_and_waiting_keys_survive_two_renames_of_a_field(tmp_path: Path) -> None:
     account = account_with("Ledger", "total")
     with started(tmp_path) as cluster:
-        cluster.register(account, name="account", each="key", strict=True)
+        cluster.register(account, name="account", each="key")
         for key in ("idle", "busy", "waiting"):
             cluster.actor_named("account", account, key=key).ask(account.book, 5)
         waiting = cluster.actor_named("account", account, key="waiting")
@@ -120,12 +120,12 @@ def test_idle_and_waiting_keys_survive_two_renames_of_a_field(tmp_path: Path) ->
 
     account = account_with("Book", "amount", first_rename)
     with started(tmp_path) as cluster:
-        cluster.register(account, name="account", each="key", strict=True)
+        cluster.register(account, name="account", each="key")
         assert cluster.actor_named("account", account, key="busy").ask(account.book, 10) == 15
 
     account = account_with("Balance", "cents", migration_of_the_page())
     with started(tmp_path) as cluster:
-        cluster.register(account, name="account", each="key", strict=True)
+        cluster.register(account, name="account", each="key")
         assert cluster.actor_named("account", account, key="waiting").signal("approval", True, message_id="bonus") == "stored"
         found = [cluster.actor_named("account", account, key=key).ask(account.book, 1) for key in ("idle", "busy", "waiting")]
         assert found == [6, 16, 106]
@@ -145,7 +145,7 @@ class Cart(ClusterActor[list[str]]):
 
 def test_a_copy_under_a_new_name_has_states_rows_and_timers_but_no_calls(tmp_path: Path) -> None:
     with started(tmp_path) as cluster:
-        cluster.register(Cart, name="cart", each="key", strict=True)
+        cluster.register(Cart, name="cart", each="key")
         cart = cluster.actor_named("cart", Cart, key="ada")
         cart.ask(Cart.add, "book")
         cart.using(message_id="pay").tell(Cart.check_out)
@@ -175,7 +175,7 @@ def test_a_message_waits_while_its_method_or_parameter_is_missing() -> None:
             self.node.wait_for("approval", bool, timeout=None)
             self.state += cents
 
-    with LocalActor(Before, strict=True) as actor:
+    with LocalActor(Before) as actor:
         actor.tell(Before.add, 5)
         for version, missing in ((Removed, "add"), (OtherParameter, "amount")):
             actor.deploy(version)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from coterie.actors.disk.lmdb_env import Identity
+from coterie.actors.disk.lmdb_format import Identity
 from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.actors.raft.log import MemoryLog
 from coterie.proto.raft_messages import COMMAND, CONFIGURATION, LogEntry

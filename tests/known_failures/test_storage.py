@@ -16,7 +16,7 @@ import pytest
 from coterie import Cluster, Config, HandlerActor, StorageError
 from coterie.actors.buffer.contract import BufferWrite, KnownMessageId, StoredBatch
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
-from coterie.actors.disk.lmdb_env import Identity
+from coterie.actors.disk.lmdb_format import Identity
 from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.proto.raft_messages import COMMAND, LogEntry
 from tests.support.ports import free_address

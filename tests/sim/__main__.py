@@ -4,8 +4,8 @@ Each seed runs in these worlds: `raft` (elections, replication, quorum changes, 
 `publish` (the replicated state machine and its publishers on top of Raft), `state` (maps, locks, jobs and tasks on top of Raft),
 `clients` (the same with processes that move between the nodes), `tasks` (tasks that misbehave, and workers that differ),
 `actors` (actors that the cluster runs, with their turns, mailboxes and outbox), `keys` (an actor for each key, and timers),
-`asks` (actors that wait for each other), `steps` (messages that run again), `finish` (orders that must end),
-`refunds` (orders that undo their work, give up or are cancelled), `strict` (the same in strict classes, whose code changes),
+`asks` (actors that wait for each other), `steps` (messages that run again), `orders` (orders that must end),
+`refunds` (orders that undo their work, give up or are cancelled, while their code changes), `adoption` (the same, begun by 0.11.0),
 `waits` (calls that sleep and wait for signals), `rows` (a key's rows and their followers), `membership` (gossip),
 `founding` (identical replicas with partial DNS answers), `joining` (their replacement) and `cache`.
 A failing seed prints the end of its trace and the command that repeats it; `--smaller` removes faults as long as the seed still fails.
@@ -35,7 +35,7 @@ from tests.sim.raft_world import RaftWorld, size_of
 from tests.sim.registers import Registers
 from tests.sim.rows import world as row_world
 from tests.sim.smaller import smaller
-from tests.sim.state import actor_world, ask_world, finish_world, key_world, refund_world, step_world, strict_world, task_world, wait_world
+from tests.sim.state import actor_world, adoption_world, ask_world, key_world, order_world, refund_world, step_world, task_world, wait_world
 from tests.sim.state import world as state
 from tests.sim.state.clients import ClientWorld
 
@@ -48,9 +48,9 @@ ON_RAFT = {
     "keys": key_world.KeyWorld,
     "asks": ask_world.AskWorld,
     "steps": step_world.StepWorld,
-    "finish": finish_world.FinishWorld,
+    "orders": order_world.OrderWorld,
     "refunds": refund_world.RefundWorld,
-    "strict": strict_world.StrictWorld,
+    "adoption": adoption_world.AdoptionWorld,
     "waits": wait_world.WaitWorld,
     "joining": joining_world.JoiningWorld,
 }
@@ -65,9 +65,9 @@ WORLDS = (
     "keys",
     "asks",
     "steps",
-    "finish",
+    "orders",
     "refunds",
-    "strict",
+    "adoption",
     "waits",
     "rows",
     "membership",
@@ -80,9 +80,9 @@ SIZES = {
     "keys": key_world.size_of,
     "asks": key_world.size_of,
     "steps": key_world.size_of,
-    "finish": key_world.size_of,
+    "orders": key_world.size_of,
     "refunds": key_world.size_of,
-    "strict": key_world.size_of,
+    "adoption": key_world.size_of,
     "waits": key_world.size_of,
     "rows": lambda seed: row_world.NODES,
     "tasks": task_world.size_of,
@@ -101,9 +101,9 @@ EVERY = {
     "keys": 3,
     "asks": 7,
     "steps": 7,
-    "finish": 7,
+    "orders": 7,
     "refunds": 7,
-    "strict": 7,
+    "adoption": 7,
     "waits": 7,
     "rows": 3,
 }

@@ -184,7 +184,6 @@ TASKS: Final = {
         "tasks not decoded",
     ),
     "surroundings": ("runs with one worker", "clocks stepped", "clients moved", "commits", "tables loaded"),
-    "formats": tuple(f"upgrades from format {form}" for form in (5, 6, 7)),
     "slots": (
         "tasks overtaken by a priority",
         "shared limits reached",
@@ -243,7 +242,7 @@ CACHE: Final = {
 }
 KEYS = {
     "grants": ("grants", "grants recalled", "grants ended by an operator", "suspects run"),
-    "lines": ("keys that pass the other kind", "asks that outlast their format"),
+    "lines": ("keys that pass the other kind",),
     "steps": tuple(f"steps that end with {ending}" for ending in ("nothing", "done", "delete", "retry", "decline", "park")),
     "calls": ("messages handled", "calls failed", "keys deleted", "tells delivered", "dead letters", "messages that all have declined"),
     "timers": (
@@ -271,11 +270,16 @@ ASKS = {
         "errors as replies",
         "wrong addresses",
         "deadlocks after sending",
-        "unused outcomes",
     ),
-    "refusals": ("new asks beside changed ones",),
     "starts": ("asks in on_start", "circles that spare a start"),
-    "repeats": ("calls failed", "asks made again", "outcomes given again", "changed arguments", "waits that a new turn continues"),
+    "repeats": (
+        "calls failed",
+        "asks made again",
+        "outcomes given again",
+        "changed arguments",
+        "callees run again",
+        "waits that a new turn continues",
+    ),
     "circles": ("circles of one", "circles of two", "longer circles", "circles of one chain", "circles of unrelated messages"),
     "slots": ("offers only to awaited keys",),
     "faults": ("stops", "processes killed", "processes paused", "nodes cut off", "locks broken", "leaderships lost"),
@@ -291,17 +295,21 @@ STEPS = {
         "steps failed",
         "steps run again",
         "steps that end during a stop",
-        "steps begun at once",
     ),
-    "letters": ("dead letters", "letters that fail again", *(f"requeues of {fate} letters" for fate in ("open", "dismissed", "requeued"))),
-    "repairs": ("skipped messages", "skipped asks", "pauses of actors", "endless retries"),
+    "letters": (
+        "dead letters",
+        "letters after unexpected errors",
+        "letters that fail again",
+        *(f"requeues of {fate} letters" for fate in ("open", "dismissed", "requeued")),
+    ),
+    "repairs": ("skipped messages", "skipped asks", "pauses of actors", "retries in place"),
     "callees": ("callees run again", "callees of callees run again"),
-    "faults": ("stops", "processes killed", "processes paused", "locks broken", "leaderships lost", "upgrades with open asks"),
+    "faults": ("stops", "processes killed", "processes paused", "locks broken", "leaderships lost"),
     "storage": ("commits", "tables loaded", "snapshots with journals or letters"),
 }
-FINISH = {
+ORDERS = {
     "orders": tuple(f"orders from {source}" for source in ("tells", "asks", "ticks")),
-    "actors": ("calls of keys", "calls of named actors", "calls in threads", "calls in coroutines", "callees without finish"),
+    "actors": ("calls of keys", "calls of named actors", "calls in threads", "calls in coroutines"),
     "ends": tuple(f"orders {fate}" for fate in ("paid", "declined", "sold out", "regretted", "circular", "invalid", "broken", "bloated")),
     "failures": (
         "steps failed before their effect",
@@ -320,12 +328,13 @@ FINISH = {
 }
 FAILURES = ("GaveUp", "CallCancelled", "Refused", "DeadlineExceeded", "TimeoutError")
 REFUNDS = {
-    "orders": (*FINISH["orders"], "orders shipped", "orders refunded"),
-    "actors": FINISH["actors"],
+    "orders": (*ORDERS["orders"], "orders shipped", "orders refunded"),
+    "actors": ORDERS["actors"],
     "refunds": tuple(f"refunds after {error}" for error in FAILURES),
-    "replays": (*(f"replays of {error}" for error in FAILURES), "failures passed on", "forgotten failures reported"),
+    "replays": tuple(f"replays of {error}" for error in FAILURES),
     "services": ("lost answers of ship", "lost answers of refund", "successes after an undo", "parcels beyond recall"),
-    "giving up": ("steps given up", "asks given up", "long pauses in an outage"),
+    "giving up": ("steps given up", "asks given up", "long pauses in an outage", "steps out of attempts", "pauses outside the process"),
+    "deploys": ("attempts of the bad version", "changed paths", "old sides of the patch", "new sides of the patch"),
     "answers": tuple(f"cancels {outcome}" for outcome in ("removed", "requested", "too_late", "unknown")),
     "cancels": (
         *(f"cancels at {point}" for point in ("charge", "guard", "ship")),
@@ -333,13 +342,14 @@ REFUNDS = {
         "callers of removed messages",
         "half-done cancels reported",
     ),
-    "faults": (*FINISH["faults"], "calls timed out", "processes killed by a call"),
+    "faults": (*ORDERS["faults"], "calls timed out", "processes killed by a call"),
 }
-STRICT = {
-    **REFUNDS,
-    "replays": tuple(f"replays of {error}" for error in FAILURES),
-    "giving up": (*REFUNDS["giving up"], "steps out of attempts", "pauses outside the process"),
-    "deploys": ("attempts of the bad version", "changed paths", "old sides of the patch", "new sides of the patch"),
+ADOPTION = {
+    "journals": ("journals with finish", "journals without options", "messages that wait for format 15"),
+    "adoptions": ("adoptions by keys", "adoptions by named actors", "adoptions beside earlier workers"),
+    "orders": (*REFUNDS["orders"], "orders stopped and skipped"),
+    "replays": REFUNDS["replays"],
+    "faults": ORDERS["faults"],
 }
 WAITS = {
     "actors": ("calls of keys", "calls of named actors", "calls in threads", "calls in coroutines", "messages ended"),
@@ -348,7 +358,7 @@ WAITS = {
     "signals": ("early signals", "double signals", "unfit signals", "late signals", "values dropped"),
     "answers": ("signals stored", "signals too_late", "signals unknown", "signals of actors", "cancels of actors"),
     "cancels": ("messages removed", "calls cancelled"),
-    "faults": (*FINISH["faults"], "nodes cut off", "snapshots with open waits"),
+    "faults": (*ORDERS["faults"], "nodes cut off", "snapshots with open waits"),
 }
 ROWS = {
     "rows": ("appends", "puts", "deletes", "clears", "gets", "ranges", "steps of sweeps"),
@@ -374,9 +384,9 @@ def groups(world: str) -> Iterator[tuple[str, tuple[str, ...]]]:
         "clients": MOVING,
         "tasks": TASKS,
         "steps": STEPS,
-        "finish": FINISH,
+        "orders": ORDERS,
         "refunds": REFUNDS,
-        "strict": STRICT,
+        "adoption": ADOPTION,
         "waits": WAITS,
         "rows": ROWS,
         "actors": ACTORS,

@@ -8,7 +8,7 @@ A client publishes batches, half of the records with a message id, and retries t
 - An acknowledged record is at the acknowledged seq, and a message id has one seq, however often it was retried.
 - Each node delivers each topic in order and without gaps, and repeats only what came after its last buffer write.
 
-In half of the runs, some nodes start as an earlier version that skips entries of format 2. Few message ids are kept beyond `COVERED`.
+In half of the runs, the log begins with entries of format 1, as stored logs may. Few message ids are kept beyond `COVERED`.
 """
 
 from __future__ import annotations
@@ -23,10 +23,8 @@ from coterie.actors.buffer.snapshots import check, dump, restore
 from coterie.actors.raft.log import SnapshotMark
 from coterie.actors.raft.node import RaftRole
 from coterie.actors.raft.refusals import Refusal
-from coterie.actors.replication.formats import Formats
-from coterie.actors.replication.messages import Topology
+from coterie.actors.replication.message_ids import LogClock
 from coterie.actors.replication.state_machine import StateMachine, recovered
-from coterie.proto.formats import NEWEST_FORMAT
 from coterie.proto.raft_messages import COMMAND, LogEntry
 from coterie.proto.record_batch import Batch, decode_batch, decode_timed, encode_batch, encode_entry
 from tests.sim.application import Application
@@ -128,17 +126,14 @@ class Publishing(Application):
         self.retries: list[tuple[float, str, Any]] = []  # (when it was first sent, topic, record)
         self.written_in = 0  # the term of the last write that a handler ran
         self.mixed = world.kernel.chance(0.5)
-        self.reads: dict[str, int] = {}  # the format that each node can read; it never decreases
-        self.formats: dict[str, Formats] = {}
+        self.clocks: dict[str, LogClock] = {}
         self.switched = False
 
     def start(self, node: SimNode) -> int:
         if node.state is None:
             node.state = PublishState(MemoryBuffer())
         node.state.restart()
-        latest = not self.mixed or self.switched or self.reads.get(node.id) == NEWEST_FORMAT or self.world.kernel.chance(0.5)
-        self.reads[node.id] = NEWEST_FORMAT if latest else 1
-        self.formats[node.id] = Formats(node.id, node.state.machine)
+        self.clocks[node.id] = LogClock()
         return node.state.index
 
     def read(self, random: Random, lease: bool) -> None:
@@ -174,8 +169,6 @@ class Publishing(Application):
             require(context[:2] == (log_time, batches), f"{node.id}: the entry at {entry.index} is not what was packed for it")
         require(entry.index == state.index + 1, f"{node.id}: entry {entry.index} after {state.index}")
         self.world.kernel.seen["proposals acknowledged"] += context is not None
-        if log_time is not None and self.reads[node.id] == 1:
-            batches = []  # a version that knows only format 1 skips the entry
         for batch, placed in zip(batches, state.machine.apply(entry.index, entry.term, batches, None, log_time), strict=True):
             self._placed(node, batch, placed, entry.index, own=context is not None)
         if self.world.kernel.chance(0.3):
@@ -242,28 +235,11 @@ class Publishing(Application):
         kernel = self.world.kernel
         asked: dict[str, float] = {}
         batches = self._batches(int(node.clock.wall(kernel.now) * 1000), asked)
-        log_time = self._format_of(node).log_time(node.now(), node.core.term) if asked and self.reads[node.id] == NEWEST_FORMAT else None
-        if log_time is not None and not self.switched:
+        if asked and not self.switched and (not self.mixed or kernel.chance(0.05)):
             self.switched = True
             kernel.seen["formats switched"] += self.mixed
-            members = {server.id for server in node.core.configuration.servers}
-            self.reads |= {name: NEWEST_FORMAT for name in self.reads if name not in members}  # no older version can join from now on
+        log_time = self.clocks[node.id].read(node.now(), node.core.term, node.state.machine.ids.time) if asked and self.switched else None
         return Packed(log_time, batches, asked)
-
-    def _format_of(self, node: SimNode) -> Formats:
-        """Return what this leader knows about the others' formats.
-
-        Announcements may be late or missing.
-        """
-        formats, servers = self.formats[node.id], frozenset(server.id for server in node.core.configuration.servers)
-        if node.core.role is not RaftRole.LEADER:
-            formats.new_leadership()
-        up = frozenset(other.id for other in self.world.present() if other.up)
-        formats.set_topology(Topology(node.core.term, node.id, True, True, live=up, servers=servers))
-        for other in sorted(up & servers):
-            if self.world.kernel.chance(0.3):
-                formats.heard(other, self.reads[other])
-        return formats
 
     def _batches(self, time: int, asked: dict[str, float]) -> list[Batch]:
         random, now = self.world.kernel.random, self.world.kernel.now

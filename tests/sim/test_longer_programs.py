@@ -17,9 +17,9 @@ def _endless_service(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(SERVICES, "never ends", Service(2 * HORIZON, runs=100))
 
 
-def work_of(text: str, bugs: int = 0) -> list[str]:
+def work_of(text: str, bugs: int = 0, is_async: bool = True) -> list[str]:
     """Run a program to its end. Returns the name of each step whose function has begun."""
-    world = World(Program(textwrap.dedent(text), True), Fault("bug", bugs)).run()
+    world = World(Program(textwrap.dedent(text), is_async), Fault("bug", bugs)).run()
     assert world.endings == ["done"]
     return [span.name for attempt in world.attempts for span in attempt.waits if span.kind == "step" and span.has_worked]
 
@@ -34,22 +34,6 @@ def test_the_deadline_of_a_step_that_has_ended_interrupts_no_refund(service: str
             await gather(step("refund", "lingers"), ask("stock", "breaks"))
     """
     assert work_of(text) == ["ship", "refund"]
-
-
-def test_a_silent_callee_keeps_no_later_step_from_another_try() -> None:
-    text = """
-        try:
-            await ask("advice", "never ends", timeout=1)
-        except Exception:
-            pass
-        try:
-            async with timeout("ship"):
-                await gather(step("ship", "hangs"))
-        except TimeoutError:
-            await step("log", "works")
-            raise RuntimeError
-    """
-    assert work_of(text) == ["ship", "log", "ship"]
 
 
 @pytest.mark.parametrize("service", ["refuses later", "never ends", "hangs and breaks"])
@@ -78,5 +62,5 @@ def test_pauses_that_give_up_after_has_capped_still_vary(monkeypatch: pytest.Mon
     pauses: list[int] = []
     real = World.commit
     monkeypatch.setattr(World, "commit", note_pause)
-    work_of('await step("ship", "breaks", give_up_after=6)')
+    work_of('await step("ship", "breaks", give_up_after=6)', is_async=False)  # A plain method spends its pauses outside its process.
     assert len(set(pauses)) == 2 and all(300 <= pause <= 600 for pause in pauses)

@@ -10,7 +10,6 @@ import pytest
 from coterie.actors.buffer.contract import BufferWrite
 from coterie.actors.replication import ack_window
 from coterie.actors.replication.ack_window import AllAcks, Window
-from coterie.actors.replication.formats import Formats
 from coterie.actors.replication.message_ids import LogClock
 from coterie.actors.replication.state_machine import StateMachine
 from tests.sim.acks_world import AllAcked
@@ -58,10 +57,6 @@ def ids_lost_with_a_snapshot(self, next_seqs, applied, window, roster, id_blocks
     become(self, next_seqs, applied, (), roster)
 
 
-def new_format_written_at_once(self, now, term):
-    return self._clock.read(now, term, self._machine.ids.time)
-
-
 def log_time_of_a_fast_clock(self, now, term, reached):
     return max(reached, int(now * 100_000))
 
@@ -82,7 +77,6 @@ become = StateMachine.become
         (StateMachine, "_unique", ids_not_checked),
         (StateMachine, "apply", entries_applied_twice),
         (StateMachine, "become", ids_lost_with_a_snapshot),
-        (Formats, "log_time", new_format_written_at_once),
         (LogClock, "read", log_time_of_a_fast_clock),
         (HandlerWrite, "still_leads", leadership_not_checked_again),
     ],

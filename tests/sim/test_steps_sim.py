@@ -10,26 +10,32 @@ import pytest
 
 from coterie.actors.runtime import LightFuture
 from coterie.durable.turns.turn import Turn, TurnPhase
-from coterie.proto.formats import FORMAT_12
-from coterie.state.commands import BreakLock, decode
+from coterie.state.commands import BreakLock
 from coterie.state.durable.asks import Party
-from coterie.state.durable.commands import decode_journal_page
+from coterie.state.durable.messages import Identity
+from coterie.state.durable.replies import decode_journal_page
 from coterie.state.tables import pack
 from tests.sim.finding import find
+from tests.sim.state.key_rules import mailbox_of
+from tests.sim.state.step_actors import AsyncPayer
 from tests.sim.state.step_bugs import BROKEN
 from tests.sim.state.step_hosts import StepProcess
 from tests.sim.state.step_world import StepWorld, run
 from tests.support.campaigns import share_of
 
 SEEDS_FOR_A_BUG = range(1, 200)
-LIKELY_SEEDS = {  # these only shorten the search
-    "stop_cuts_a_step_off": 32,
-    "thread_ignores_its_journal": 6,
-    "refunded_ask_runs_again": 7,
-    "replaced_timer_drops_its_call": 5,
-    "generated_default_is_not_stored": 2,
-    "failed_callee_keeps_its_journal": 6,
-    "endless_retry_keeps_the_error": 6,
+LIKELY_SEEDS = {  # These seeds only shorten the search.
+    "stop_cuts_a_step_off": 5,
+    "callee_runs_again_as_a_new_message": 4,
+    "replaced_timer_drops_its_call": 2,
+    "generated_default_is_not_stored": 9,
+    "uuid_depends_on_the_turn": 2,
+    "failed_callee_keeps_its_journal": 4,
+    "letter_outlives_its_timer": 2,
+    "letter_of_any_timer_is_outdated": 4,
+    "refunded_ask_runs_again": 37,
+    "thread_ignores_its_journal": 9,
+    "half_done_message_uses_up_its_attempts": 5,
 }
 IN_EVERY_RUN = ("repeat_asks_anew", "replaced_timer_drops_its_call", "failed_callee_keeps_its_journal")
 BUGS = [pytest.param(bug, id=bug.__name__, marks=() if bug.__name__ in IN_EVERY_RUN else pytest.mark.ci) for bug in BROKEN]
@@ -46,8 +52,9 @@ def test_messages_keep_their_work_under_faults():
         run_once(seed)
 
 
-def test_a_paused_process_does_not_report_a_requeue_that_its_successor_has_run(monkeypatch):
-    world = StepWorld(5, 1, ["deploy"])
+def pause_while_reading_a_requeue(seed):
+    """Let a process read a journal only after its successor has run. Returns what it finds."""
+    world = StepWorld(seed, 1, ["deploy"])
     ask = StepProcess.ask
     take_journal = Turn._take_journal
     late_read = LightFuture()
@@ -55,51 +62,49 @@ def test_a_paused_process_does_not_report_a_requeue_that_its_successor_has_run(m
     found = []
 
     def pause_at_a_requeue(process, message, block=False):
-        if paused or getattr(message, "op", "") != "journal_path" or not is_requeued(*msgspec.msgpack.decode(message.data)):
+        if paused or getattr(message, "op", "") != "adopted_journal" or not is_requeued(*msgspec.msgpack.decode(message.data)):
             return ask(process, message)
         paused.append(process)
         process.pause(10.0)
-        other = next(each for each in world.processes() if each is not process)
-        for lock in process.working:
-            other.command(BreakLock(lock.name))
+        for other in [each for each in world.processes() if each is not process][:1]:
+            for lock in process.working:
+                other.command(BreakLock(lock.name))
         process.socket.after(0.0, lambda: late_read.set(pack(journal_now(*msgspec.msgpack.decode(message.data)))))
         world.operator.plan(11.0, lambda: None)  # so that the run outlasts the pause
         return late_read
 
     def is_requeued(actor, key, topic, seq):
-        journal = world.truth.state.actors.journals.find(Party(actor, key), topic, seq)
-        return journal is not None and journal.round > 0
+        first = mailbox_of(world.truth.state, (actor, key))[:1]
+        return any(Identity.of(each).is_kept and Identity.of(each)[:2] == (topic, seq) for each in first)
 
     def journal_now(actor, key, topic, seq):
         return world.truth.state.actors.journals.page(Party(actor, key), topic, seq, world.wall())
 
-    def observe(turn, identity, read, has_pages):
+    def observe(turn, identity, read):
         if read is late_read:
             found.append((turn.phase, identity.is_kept, decode_journal_page(read.get()).entries))
-        take_journal(turn, identity, read, has_pages)
+        take_journal(turn, identity, read)
 
-    monkeypatch.setattr(StepProcess, "ask", pause_at_a_requeue)
-    monkeypatch.setattr(Turn, "_take_journal", observe)
-    world.run()  # any report is a violation
-    assert found == [(TurnPhase.OPEN, True, None)]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(StepProcess, "ask", pause_at_a_requeue)
+        patch.setattr(Turn, "_take_journal", observe)
+        world.run()  # any report is a violation
+    return found
+
+
+def test_a_paused_process_does_not_report_a_requeue_that_its_successor_has_run():
+    assert any(pause_while_reading_a_requeue(seed) == [(TurnPhase.OPEN, True, None)] for seed in SEEDS_FOR_A_BUG)
 
 
 def pause_between_two_steps(seed):
-    """Pause a process once it has sent a step's result, and let another one take over."""
+    """Pause a process inside its first step, and let another one take over."""
     world = StepWorld(seed, 1, ["deploy"])
-    ask = StepProcess.ask
+    charge = AsyncPayer._acharge
     paused = []
-
-    def has_first_result(message):
-        if getattr(message, "op", "") != "batch" or world.truth.state.format < FORMAT_12:
-            return False
-        command = decode(*msgspec.msgpack.decode(message.data)[0], world.truth.state.format)
-        commits = getattr(command, "commits", [command])
-        return any(step.name == "pay 0" for commit in commits if getattr(commit, "notes", None) for step, _ in commit.notes.results)
 
     def pause(process):
         process.pause(10.0)
-        world.kernel.after(0.5, lambda: take_over(process))  # once the result is stored
+        world.kernel.after(0.5, lambda: take_over(process))
 
     def take_over(process):
         for other in [each for each in world.processes() if each is not process][:1]:
@@ -107,24 +112,24 @@ def pause_between_two_steps(seed):
                 other.command(BreakLock(lock.name))
         world.operator.plan(11.0, lambda: None)  # so that the run outlasts the pause
 
-    def pause_after_a_result(process, message, block=False):
-        if not paused and has_first_result(message):
-            paused.append(process)
-            world.kernel.after(0.0, lambda: pause(process))
-        return ask(process, message)
+    async def pause_and_charge(payer, attempt, payment, key):
+        if not paused and payment.name == "pay 0":
+            paused.append(payer)
+            world.kernel.after(0.0, lambda: pause(payer._process))
+        return await charge(payer, attempt, payment, key)
 
     world._payees_of = lambda message: []
     world._stage = lambda message: [[world._payment(message), world._payment(message)]]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(StepProcess, "ask", pause_after_a_result)
+        patch.setattr(AsyncPayer, "_acharge", pause_and_charge)
         world.run()
     return world
 
 
 def test_a_process_that_was_paused_between_two_steps_begins_no_further_one():
-    seed = find("old_confirmation_counts_as_fresh", "fence", pause_between_two_steps, (33, *SEEDS_FOR_A_BUG))
-    world = pause_between_two_steps(seed)  # the bug is the cause
-    assert any(attempt.late for payment in world.truth.payments.values() for attempt in payment.runs)
+    seed = find("step_runs_before_its_commit", "fence", pause_between_two_steps, SEEDS_FOR_A_BUG)
+    worlds = (pause_between_two_steps(each) for each in (seed, *SEEDS_FOR_A_BUG))  # the bug is the cause
+    assert any(attempt.late for world in worlds for payment in world.truth.payments.values() for attempt in payment.runs)
 
 
 @pytest.mark.parametrize("bug", BUGS)

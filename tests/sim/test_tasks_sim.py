@@ -38,7 +38,7 @@ def test_tasks_keep_their_promises_whatever_their_functions_do():
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("seed", [420, 1245, 1545], ids=["an abandoned waiter", "a borrower begins first", "a waiter of format 5"])
+@pytest.mark.parametrize("seed", [420, 1245], ids=["an abandoned waiter", "a borrower begins first"])
 def test_a_task_begins_in_the_slot_that_was_free_when_it_was_assigned(seed):
     run(seed)
 

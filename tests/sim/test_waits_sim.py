@@ -13,7 +13,7 @@ import pytest
 
 from tests.sim.bugs import planted
 from tests.sim.finding import find
-from tests.sim.programs.check import judged_with_waits, runs_of
+from tests.sim.programs.check import judged, runs_of
 from tests.sim.programs.grammar import Program, Script
 from tests.sim.programs.waiting_grammar import waiting_programs
 from tests.sim.programs.waiting_world import WaitingWorld
@@ -62,14 +62,14 @@ def test_some_programs_wait_rightly_and_end() -> None:
 @pytest.mark.usefixtures("_no_logs")
 def test_a_dropped_value_moves_no_time_that_another_branch_reads() -> None:
     text = 'await gather(expect("a", 100), patient(ask("b", "sleeps", timeout=45)))\nawait step("c", "works")'
-    program = Program(text, True, True, signals=((30.0, "unfit"),))
-    assert not (found := judged_with_waits(WaitingWorld(program, Fault("bug", 1)).run())).violation, str(found)
+    program = Program(text, True, signals=((30.0, "unfit"),))
+    assert not (found := judged(WaitingWorld(program, Fault("bug", 1)).run())).violation, str(found)
 
 
 @pytest.mark.usefixtures("_no_logs")
 def test_an_early_value_behind_an_unfit_one_counts_with_a_timeout_of_zero() -> None:
-    program = Program('await expect("a", 0)', False, True, signals=())
-    found = judged_with_waits(WaitingWorld(program, Fault("signals and crash", 1)).run())
+    program = Program('await expect("a", 0)', False, signals=())
+    found = judged(WaitingWorld(program, Fault("signals and crash", 1)).run())
     assert not found.violation, str(found)
     assert found.world.attempts[-1].waits[0].result == 7
 

@@ -10,8 +10,9 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from coterie.state.durable.asks import Party
-from coterie.state.durable.commands import Got, Identity, NodeWait
 from coterie.state.durable.journal_entries import journal_key
+from coterie.state.durable.journal_values import Got, NodeWait
+from coterie.state.durable.messages import Identity
 from coterie.state.durable.table import ActorTable
 
 

@@ -38,3 +38,12 @@ def run(cluster, config):
 
 def letters(cluster, actor):
     return eventually(lambda: cluster.dead_letters(topic=f"coterie.actor/{actor}").letters)
+
+
+def wait_for_error(cluster, actor, text):
+    """Wait until the last error of an actor has this text, and return that error."""
+
+    def errors():
+        return [each.last_error for each in cluster.status().actors or () if each.name == actor and text in each.last_error]
+
+    return eventually(errors, f"an error of {actor!r} with {text!r}")[0]

@@ -16,7 +16,7 @@ from coterie.actors.raft.messages import RaftView, ServerView
 from coterie.actors.runtime import LightFuture
 from coterie.node.metrics.metrics import Metrics
 from coterie.state.durable.calls import Tally
-from coterie.state.durable.commands import ActorRecord
+from coterie.state.durable.replies import ActorRecord
 from coterie.state.tasks.reports import TaskReport
 
 TOPIC = ("topic",)

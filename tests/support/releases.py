@@ -12,12 +12,9 @@ import pytest
 
 from tests.support.processes.nodes import Node
 
-FIRST = "45ca5a3"  # the earliest version that works with the current one. Its node runs in a thread
-RELEASED = "b4580e9"  # version 0.1.0, the first with maps, locks and jobs
-WITH_TASKS = "3150772"  # version 0.2.0, the first with tasks
-# The commit of each release since then. Add the latest release when the work on the next version begins.
+# The commit of each release. Add the latest release when the work on the next version begins.
 COMMITS = {
-    "0.2.0": WITH_TASKS,
+    "0.2.0": "3150772",
     "0.3.0": "0cf8f4b3",
     "0.4.0": "d521e642",
     "0.5.0": "14081bf0",
@@ -26,6 +23,7 @@ COMMITS = {
     "0.8.0": "1fee51b4",
     "0.9.0": "f6d49fc6",
     "0.10.0": "b4cfc48b",
+    "0.11.0": "56274b98",
 }
 # The only release with which this version must share a running cluster. CI tests the upgrade from it.
 PREVIOUS = list(COMMITS)[-1]
@@ -34,11 +32,6 @@ _ALONE = """
 import sys as _sys
 _sys.meta_path[:] = [each for each in _sys.meta_path if not getattr(each, "__module__", "").startswith("__editable___coterie")]
 """
-
-
-def with_previous(*earlier: str) -> list[object]:
-    """Return the parameters of a test that CI runs for the previous release, and `make release` for these others."""
-    return [*(version for version in earlier if version != PREVIOUS), pytest.param(PREVIOUS, marks=pytest.mark.integration)]
 
 
 def checkout(commit: str, root: Path) -> Path:

@@ -7,8 +7,8 @@ from uuid import UUID, uuid4
 import pytest
 
 from coterie import AsyncClusterActor, ClusterActor
-from tests.support.actors import letters
-from tests.support.waiting import eventually
+from tests.support.actors import letters, wait_for_error
+from tests.support.waiting import TIMEOUT, eventually
 
 KEYS = pytest.mark.parametrize("key", [None, "k"], ids=["named", "key"])
 
@@ -77,6 +77,9 @@ class Scene:
     def tell(self):
         self.address.tell(self.cls.play)
 
+    def ask(self):
+        return self.address.using(timeout=TIMEOUT).ask(self.cls.play)
+
     def results(self):
         return eventually(lambda: self.address.state().results)
 
@@ -91,3 +94,25 @@ class Scene:
 
     def requeue(self):
         self.cluster.requeue(letters(self.cluster, self.name)[0].letter)
+
+    def wait_for_error(self, text):
+        """Wait until the status shows a failure with this text, and return the failure."""
+        return wait_for_error(self.cluster, self.name, text)
+
+
+@pytest.fixture
+def scene(cluster, run, request):
+    return Scene(cluster, run, request.node.name.replace("[", "-").rstrip("]"))
+
+
+def failing(*errors):
+    """Return a function that raises these errors in turn, and then succeeds."""
+
+    def service():
+        service.calls += 1
+        if service.calls <= len(errors):
+            raise errors[service.calls - 1]
+        return "done"
+
+    service.calls = 0
+    return service

@@ -20,8 +20,9 @@ SOURCES = ("data directory", "backup")
 def cluster_from(files: Path, source: str, directory: Path) -> Cluster:
     """Copy or restore the node n1, check its files, and return a cluster that has yet to start."""
     address = free_address()
-    if source == "backup":
-        answer("restore", str(files / "n1.backup"), str(directory), "--id", "n1", "--raft-addr", address)
+    if source in ("backup", "archive"):
+        copy = str(files / "n1.backup") if source == "backup" else (files / "archive").as_uri()
+        answer("restore", copy, str(directory), "--id", "n1", "--raft-addr", address)
     elif sys.byteorder != "little" or struct.calcsize("P") != 8:
         pytest.skip("the LMDB files need a little-endian 64-bit machine")
     else:

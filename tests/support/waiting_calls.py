@@ -1,4 +1,4 @@
-"""Runs stories of strict calls that wait on a real node, as plain methods or coroutines."""
+"""Runs stories of calls that wait on a real node, as plain methods or coroutines."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class World:
 
         self.cls = Async if self.is_async else Plain
         self.each = each
-        self.node.register(self.cls, name=self.name, each=each, **({"strict": True} | options))
+        self.node.register(self.cls, name=self.name, each=each, **options)
 
     def address(self, key="ada"):
         return self.node.actor_named(self.name, self.cls, key=key if self.each else None).using(message_id=key)

@@ -70,5 +70,5 @@ def test_the_page_lists_all_phases_of_the_turns_in_order() -> None:
     modules = [importlib.import_module(each.name) for each in pkgutil.walk_packages(turns.__path__, f"{turns.__name__}.")]
     enums = {value for module in modules for value in vars(module).values() if isinstance(value, type) and issubclass(value, Enum)}
     in_code = {each.__name__: ", ".join(phase.name.lower() for phase in each) for each in enums if each.__name__.endswith("Phase")}
-    assert {"TurnPhase", "CallPhase", "KeyPhase", "StrictPhase"} <= in_code.keys()
+    assert {"TurnPhase", "CallPhase", "KeyPhase", "TrackedPhase"} <= in_code.keys()
     assert {names(row[0])[0]: row[2] for row in rows("enum")} == in_code

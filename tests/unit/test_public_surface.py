@@ -1,4 +1,4 @@
-"""Whatever programs can rely on stays, and type checkers find their common mistakes."""
+"""The public interface equals its snapshot, and type checkers find the common mistakes of programs."""
 
 from __future__ import annotations
 
@@ -14,10 +14,11 @@ import pytest
 from tools import generate_configuration, public_surface
 
 
-def test_nothing_public_has_disappeared() -> None:
-    promised = set(public_surface.LIST.read_text().splitlines())
-    assert {line.split()[0] for line in promised} == {"python", "setting", "command", "variable", "route", "json", "grpc", "metric"}
-    assert sorted(promised - public_surface.surface()) == [], "programs rely on these; keep them, for example in coterie/deprecated.py"
+def test_the_snapshot_has_the_public_interface() -> None:
+    stored, present = set(public_surface.LIST.read_text().splitlines()), public_surface.surface()
+    assert {line.split()[0] for line in stored} == {"python", "setting", "command", "variable", "route", "json", "grpc", "metric"}
+    changes = {"removed": sorted(stored - present), "added": sorted(present - stored)}
+    assert changes == {"removed": [], "added": []}, "run `make reference`, and give each removal an upgrade step in the changelog"
 
 
 def test_type_checkers_know_every_setting() -> None:

@@ -14,7 +14,7 @@ from tests.sim.__main__ import WORLDS
 from tools.release import PARTS, ROOT, Part, main
 
 MARKERS = ("long", "campaign", "hypothesis", "alone", "integration")
-IN_CI = re.compile(r"\bmark\.integration\b|\bwith_previous\(")
+IN_CI = re.compile(r"\bmark\.integration\b")
 
 
 class Clone:

@@ -28,7 +28,6 @@ const waitText = wait => [wait.kind === "sleep" ? "sleeps in " : "waits for the 
 const waitTimes = ({since, until}, time) => joined([`since ${instant(since)} (${ago(Math.max(0, time - since))})`,
   until == null || until > 1e11 ? "without an end" : `until ${instant(until)} (in ${ago(Math.max(0, until - time))})`])
 
-// Older nodes and processes don't report the limits of a stuck call.
 function givingUp({givesUp, needsRetry}, time) {
   if (!givesUp || needsRetry) return null
   const {at, attemptsLeft} = givesUp
@@ -47,7 +46,7 @@ function openCall(actor, call, {time, canCancel}, isGrouped) {
       canCancel && call.message ? make("span", {"data-id": "cancel"}, cancelButton(actor, key, call.message, call.method)) : null),
     make("small", null, joined([`for ${ago(Math.max(0, time - call.since))}`, last && `last attempt (number ${last.number}) ended at ${instant(last.time)}`, state, givingUp(call, time),
       call.waiting > 1 && `${plural(call.waiting - 1, "message")} behind it`, call.unlistedSteps && `${plural(call.unlistedSteps, "step")} not listed`,
-      !call.steps && "its steps are not listed", !canCancel && "cancelling needs finish=True"])),
+      !call.steps && "its steps are not listed", !canCancel && "cancelling needs a process of 0.12.0"])),
     (call.waits ?? []).map(wait => make("p.wait", null, make("span", null, "It ", waitText(wait), make("small", null, waitTimes(wait, time))), signalButton(actor, key, call.message, wait))),
     isGrouped ? null : call.reason && make("span.bad", null, call.reason), call.findings.map(text => make("span.warn", null, text)),
     timeline(steps.map(step => call.reason?.includes(step.error) ? {...step, error: null} : step)), folded("Traceback", call.traceback))

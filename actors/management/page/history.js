@@ -116,7 +116,7 @@ function searchHistory(query, mine) {
   let cutValues = 0
   return search(mine, query.after, async (after, limit) => {
     const page = await read("actor-history", {...query, since: timeOf(query.since), until: timeOf(query.until), after, limit})
-    cutValues += page.cutValues ?? 0
+    cutValues += page.cutValues
     return {...page, cutValues, found: page.records}
   }, found => recordList(query.actor, found, {withKey: true}))
 }

@@ -7,7 +7,7 @@ const answers = member => !member.silent
 const LONG_WAIT = 300  // seconds, as for the warnings in the status
 
 // Celery has queues of messages, where coterie has functions with tasks.
-const isCelery = queue => queue?.startsWith("celery:"), ofCelery = queue => isCelery(queue.Queue)
+const isCelery = queue => queue.startsWith("celery:"), ofCelery = queue => isCelery(queue.Queue)
 const itemOf = queues => queues.length && queues.every(ofCelery) ? "message" : "task"
 const wording = (queues, own, celery, both) => !queues.some(ofCelery) ? own : queues.every(ofCelery) ? celery : both
 const namesOf = queues => wording(queues, "functions", "queues", "functions and queues")
@@ -34,13 +34,14 @@ const ACTOR_PROBLEMS = {
 }
 const holdsUp = actor => actor.Problems.some(problem => !["gap", "letters", "large", "many_rows", "dropped", "unused", "missing_method"].includes(problem))
 
+// The status of a go-cluster node has no records of warnings, no voters, and none of the features.
 function judge(status) {
-  for (const member of status.Members)  // older nodes don't list the silent voters
-    member.silent = member.Suffrage === "voter" && status.Silent ? status.Silent.includes(member.ID) : !["alive", "suspect"].includes(member.State ?? "alive")
+  for (const member of status.Members)
+    member.silent = member.Suffrage === "voter" ? status.Silent.includes(member.ID) : !["alive", "suspect"].includes(member.State ?? "alive")
   const voters = status.Members.filter(member => member.Suffrage === "voter")
   const silent = voters.filter(member => !answers(member)).map(member => member.ID)
   const living = voters.length - silent.length, needed = Math.floor(voters.length / 2) + 1
-  const spare = status.MayFail ?? Math.max(0, living - needed)
+  const spare = status.MayFail ?? 0
   const told = silent.length || !status.LeaderID ? ["no_quorum", "no_leader", "voters_silent"] : []
   const warnings = (status.Warnings ?? []).map((text, index) => ({text, ...status.WarningRecords?.[index]})).filter(each => !told.includes(each.Code))
   const may = spare ? `It survives the loss of ${word(spare)}${silent.length ? " more" : ""} node${spare === 1 ? "" : "s"}.`
@@ -204,7 +205,7 @@ function measureTasks(status, now) {
   }
 }
 
-function showTasks(status) {  // older nodes have none
+function showTasks(status) {
   const queues = status.Tasks ?? [], soft = text => make("span.soft", null, text), count = value => value ? number(value) : soft("0")
   $("tasks-part").hidden = !queues.length
   const urgency = queue => obstacle(queue) || queue.Overdue || queue.Frozen ? 4 : queue.Paused ? 3 : latest.queues.get(queue.Name).open.some(Boolean) ? 2 : queue.Failed ? 1 : 0
@@ -302,7 +303,7 @@ function taskTrouble(queues) {
 const lastRun = job => (job.Runs ?? []).find(run => run.Ended)
 const troubled = job => !job.Paused && (!job.Processes || ["failed", "abandoned"].includes(lastRun(job)?.Outcome))
 
-function showJobs(status) {  // older nodes have none
+function showJobs(status) {
   const jobs = status.Jobs ?? [], soft = text => make("span.soft", null, text)
   $("jobs-part").hidden = !jobs.length
   const shown = jobs.length > JOBS ? [...jobs.filter(troubled), ...jobs.filter(job => !troubled(job))].slice(0, JOBS) : jobs
@@ -337,14 +338,14 @@ function measureCalls(actors, now) {
   }))
 }
 
-function callRates(actor) {  // older nodes and processes report no calls
+function callRates(actor) {
   const seen = latest.calls.get(actor.Name), first = seen[0], last = seen.at(-1)
   if (!actor.Calls || last.at <= first.at || isStale()) return null
   const rate = field => ((last[field] - first[field]) / (last.at - first.at)).toLocaleString("en", {maximumSignificantDigits: 2})
   return [`${rate("calls")} calls/s, `, make(last.failed > first.failed ? "span.bad" : "span", null, `${rate("failed")} errors/s`)]
 }
 
-function actorNotes(actor) {  // older nodes report no keys, timers or letters
+function actorNotes(actor) {
   const totals = [actor.Keys != null && `${plural(actor.Keys, "key")}, ${number(actor.ActiveKeys)} active`, actor.StuckKeys && `${number(actor.StuckKeys)} stuck`,
     actor.OpenWaits && waitsLink(actor), actor.Timers && plural(actor.Timers, "timer"), actor.TimerDelay >= 1 && `timers ${ago(actor.TimerDelay)} late`,
     actor.OldestWait >= 1 && `oldest wait ${ago(actor.OldestWait)}`, actor.DeadLetters && plural(actor.DeadLetters, "dead letter")]
@@ -425,10 +426,10 @@ function showStores(stores) {  // only once they are in use
   update($("stores"), content, rest(stores.length - shown.length, "coterie stores"))
 }
 
-function showCache(cache) {  // only once it is in use, or off; older nodes have none
+function showCache(cache) {  // The part appears once the cache is in use, or off.
   if (!cache || !(cache.OldNodes.length || cache.Keys || cache.Hits || cache.Misses || cache.Evictions || cache.Expired)) return void ($("cache-part").hidden = true)
   $("cache-part").hidden = false
-  if (cache.OldNodes.length) return update($("cache"), make("p.warn", null, `The cache and broadcasts are off until you upgrade ${list(cache.OldNodes)}.`))
+  if (cache.OldNodes.length) return update($("cache"), make("p.warn", null, `The cache is off until you replace or upgrade ${list(cache.OldNodes)}.`))
   const shown = cache.Caches.slice(0, LISTED), content = make("table", {"aria-labelledby": "h-cache"})
   table(content, [["Name", ""], ["Keys", ""], ["Memory", ""]], shown.map(each => [make("b", null, each.Name), number(each.Keys), memory(each.Used)]))
   const counts = `Hits: ${number(cache.Hits)}. Misses: ${number(cache.Misses)}. Evictions: ${number(cache.Evictions)}.`

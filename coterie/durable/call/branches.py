@@ -1,4 +1,4 @@
-"""Follows the asyncio tasks of a strict call, to find out whether they all wait.
+"""Follows the asyncio tasks of a call, to find out whether they all wait.
 
 It relies on the event loop's task factory, which it installs in front of any other. Only the loop's thread reads the tasks.
 """
@@ -13,11 +13,15 @@ from collections.abc import Callable, Iterator
 from contextvars import Context
 from functools import partial
 from types import FunctionType
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 from coterie.durable.turns.asks import BranchWork, Inspected, WaitEvent
 from coterie.sdk.calls.actor_call import CURRENT_CALL
 from coterie.sdk.calls.coroutines import TaskFactory
+
+# An error gets this many passes of the event loop to end its call before other tasks begin asks or steps. The error needs about three
+# passes for each `gather` or task on its way out.
+LEAD_PASSES: Final = 32
 
 
 class Call(Protocol):
@@ -44,17 +48,23 @@ class CallBranches:
         self._loop = asyncio.get_running_loop()
         self._main = call.main_task
         self._tasks: weakref.WeakKeyDictionary[asyncio.Task[Any], None] = weakref.WeakKeyDictionary()  # The further tasks, oldest first.
+        self._added = 0  # The number of further tasks that the call has had.
+        # The end of a task reaches those that await it through callbacks, which no inspection can see. The loop has had the passes
+        # for that since so many tasks have ended.
+        self._settled_ends = 0
+        self._settling_ends = 0  # It is making the passes for so many ends.
         self.waiting: set[asyncio.Task[Any]] = set()
         self._remaining: float | None = None  # The seconds that are left of the class's timeout, while that is suspended.
         _Factory.install(self._loop)
 
     def add(self, task: asyncio.Task[Any]) -> None:
+        self._added += task not in self._tasks
         self._tasks[task] = None
 
     # -- any thread -------------------------------------------------------------------------------------------------------------
 
     def inspect(self, period: int) -> None:
-        self._soon(self._report, period)
+        self._soon(self._inspect, period)
 
     def suspend_timeout(self, is_suspended: bool) -> None:
         if (call := self._call()) is not None and call.limit is not None:
@@ -73,9 +83,30 @@ class CallBranches:
 
     # -- the event loop's thread ------------------------------------------------------------------------------------------------
 
+    def _inspect(self, call: Call, period: int) -> None:
+        # The inspection waits for a hand-over, since the next one would follow much later.
+        self._after_passes(LEAD_PASSES if self._is_handing_over(self._find_tasks()) else 0, partial(self._report, call, period))
+
     def _report(self, call: Call, period: int) -> None:
-        if call.report is not None:
+        if call.is_open and call.report is not None:
             call.report(Inspected(period, self.find_work()))
+
+    def _after_passes(self, passes: int, function: Callable[[], object]) -> None:
+        if passes:
+            self._loop.call_soon(self._after_passes, passes - 1, function, context=Context())
+        else:
+            function()
+
+    def _is_handing_over(self, tasks: list[asyncio.Task[Any]]) -> bool:
+        """Return whether a task has ended whose parent may not have woken yet."""
+        ends = 1 + self._added - len(tasks)
+        if ends > self._settling_ends:
+            self._settling_ends = ends
+            self._after_passes(LEAD_PASSES, partial(self._settle, ends))
+        return ends > self._settled_ends
+
+    def _settle(self, ends: int) -> None:
+        self._settled_ends = ends
 
     def _suspend(self, call: Call, is_suspended: bool) -> None:
         if (limit := call.limit) is None or limit.expired():
@@ -104,6 +135,8 @@ class CallBranches:
     def find_work(self) -> BranchWork:
         """Return whether some task may continue without the outcome of a wait."""
         tasks = self._find_tasks()
+        if self._is_handing_over(tasks):
+            return BranchWork.SOME
         idle = self.waiting | _awaiting(tasks)
         return BranchWork.NONE if idle.issuperset(tasks) else BranchWork.SOME
 

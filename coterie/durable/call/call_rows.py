@@ -14,8 +14,8 @@ from coterie.durable.encoding.failures import unstorable
 from coterie.durable.encoding.rows import RowCodec
 from coterie.durable.turns.key_turn import READ_AFTER_CALL, RowRead
 from coterie.durable.turns.row_changes import size_of_change, size_of_changes
-from coterie.state.durable.commands import RowChanges, Shelf
 from coterie.state.durable.row_queries import RowRange
+from coterie.state.durable.row_values import RowChanges, Shelf
 
 MAX_CHANGED: Final = 10 << 20  # One call may change at most this many bytes of rows.
 # To detect changes that lack a `put`, a call keeps up to this many bytes of the rows that it has read. With this limit, a scan needs no

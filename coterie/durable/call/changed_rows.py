@@ -11,8 +11,8 @@ from itertools import islice
 from msgspec.structs import replace
 from sortedcontainers import SortedDict
 
-from coterie.state.durable.commands import RowChanges
 from coterie.state.durable.row_queries import RowPage, RowRange
+from coterie.state.durable.row_values import RowChanges
 
 Row = tuple[bytes, bytes]  # An encoded id and its value.
 

@@ -9,7 +9,7 @@ from hashlib import blake2b
 from types import FunctionType, MethodType
 from typing import TYPE_CHECKING, Any, Concatenate, Final
 
-from coterie.actors.errors import InvalidRequest, RejectRecord, VersionMismatch
+from coterie.actors.errors import InvalidRequest, RejectRecord
 from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.messages.fields import as_actor_name
 from coterie.actors.replication.publish_checks import check_name
@@ -22,7 +22,7 @@ from coterie.durable.hints import P
 from coterie.durable.turns.calendar import first_plan
 from coterie.proto.packing import pack
 from coterie.proto.record_batch import CRON_HEADER, PLAN_HEADER
-from coterie.state.durable.commands import TimerChange, calendar_digest
+from coterie.state.durable.messages import TimerChange, calendar_digest
 
 if TYPE_CHECKING:
     from uuid import UUID
@@ -69,7 +69,6 @@ class Timers:
 
         Raises:
             TypeError, InvalidRequest, PayloadTooLarge: The actor could not handle the message, or a time is not valid.
-            VersionMismatch: `cron` needs version 0.8.0 on all nodes.
         """
         text = _checked_name(name)
         if sum(each is not None for each in (after, at, every, cron)) != 1:
@@ -113,8 +112,6 @@ class Timers:
 
         assert self._keeper is not None
         schedule = schedules.cron(cron, tz)
-        if not self._keeper.has_format_11():
-            raise VersionMismatch(f"the timer {change.name!r} has cron=…, which needs version 0.8.0 on all nodes; upgrade them")
         plan = first_plan(schedule, self._keeper.time_of_call() + self._waited())
         headers = (change.headers or {}) | {CRON_HEADER: schedule, PLAN_HEADER: plan.note}
         return change._replace(headers=headers, at=plan.due, digest=calendar_digest(schedule))

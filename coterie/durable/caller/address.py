@@ -22,7 +22,7 @@ from coterie.actors.runtime.futures import gather, succeeded, then
 from coterie.actors.tracing import TRACING
 from coterie.durable.actor import AsyncClusterActor, ClusterActor
 from coterie.durable.call.rows import K, V
-from coterie.durable.caller import held
+from coterie.durable.caller import deferred_tells
 from coterie.durable.caller.followers import AsyncFollower, Follower
 from coterie.durable.caller.mailer import Call
 from coterie.durable.caller.rows import AsyncRowReader, RowReader
@@ -56,20 +56,13 @@ from coterie.durable.rows import Rows
 from coterie.proto.packing import pack
 from coterie.sdk.calls.actor_call import warn_of_bypass, warn_once
 from coterie.sdk.link import Link, first_call
-from coterie.state.commands import Refused, Stepped, decode_result
+from coterie.state.codec import decode_result
+from coterie.state.commands import Refused, Stepped
 from coterie.state.durable.asks import Party
-from coterie.state.durable.commands import (
-    ID_MARGIN,
-    ID_TIME,
-    Mail,
-    Output,
-    decode_actor,
-    label_in,
-    lost_to_damage,
-    unknown_actor,
-)
 from coterie.state.durable.key_queries import MAX_PAGE, decode_key, decode_key_page
+from coterie.state.durable.messages import ID_MARGIN, ID_TIME, Mail, Output, label_in
 from coterie.state.durable.repairs import CancelMessage, CancelOutcome, SignalMessage, SignalOutcome
+from coterie.state.durable.replies import decode_actor, lost_to_damage, unknown_actor
 from coterie.state.durable.wait_queries import OF_MESSAGE, WaitQuery, decode_waits
 from coterie.state.messages import StateRead, request
 from coterie.taskqueue.tasks import deferred
@@ -150,7 +143,9 @@ class _Address(Generic[M_contra, R_co, S_co, A_co]):
         message_id = self._message_id if message_id is None else message_id
         mail = mail_of(self.name, content, message_id, self._cls, self.key, keep, asks)
         if self._on_commit and not asks:
-            if held.hold(held.HeldTell(self.name, self.key, label_in(mail.headers), message_id, partial(self._submit, mail, seconds))):
+            if deferred_tells.hold(
+                deferred_tells.HeldTell(self.name, self.key, label_in(mail.headers), message_id, partial(self._submit, mail, seconds))
+            ):
                 return cast("LightFuture[Output]", succeeded())
         elif self._on_commit is not False and (is_open := TRANSACTIONS.is_open) is not None and is_open():
             self._report_transaction()
@@ -231,9 +226,6 @@ class _Address(Generic[M_contra, R_co, S_co, A_co]):
                 return
         read = _read(link, StateRead("key", pack((self.name, self.key, False)), self._timeout), block)
         yield gather([read])
-        if not self.key and isinstance(read.error, InvalidRequest):  # A node of 0.6.0 refuses the query, because that version has no keys.
-            found.append(None)
-            return
         report = decode_key(read.get())
         if report.refusal and not (report.unknown and is_declared(link, self.name)):
             raise InvalidRequest(report.refusal)
@@ -276,7 +268,7 @@ class ActorAddress(_Address[M_contra, R_co, S_co, A_co]):
 
         Raises:
             TypeError: The arguments don't fit the method.
-            InvalidRequest, PayloadTooLarge, Overloaded, NoQuorum, DiskFull, VersionMismatch: The message was not sent.
+            InvalidRequest, PayloadTooLarge, Overloaded, NoQuorum, DiskFull: The message was not sent.
             Indeterminate: The actor may still handle the message. Repeat it only with the same `message_id`.
         """
         content, options = read_call(args, kwargs, ("timeout", "message_id"))
@@ -311,7 +303,7 @@ class ActorAddress(_Address[M_contra, R_co, S_co, A_co]):
         """Send a message or call a method, and return the reply once all is stored.
 
         It has the arguments and the errors of `tell`. A repeat with the same `message_id` gets the first outcome. For a value,
-        `block=False` returns a future. With `strict=True` or `finish=True`, the call waits through the retries of its message.
+        `block=False` returns a future. The call waits through the retries of its message.
 
         Raises:
             DeadlineExceeded: The actor may still handle the message. A repeat with the same `message_id` waits for that message.
@@ -363,7 +355,7 @@ class ActorAddress(_Address[M_contra, R_co, S_co, A_co]):
         return then(self._for_futures()._begin(content, True), decode)
 
     def cancel(self, *, message_id: str | UUID | None = None) -> CancelOutcome:
-        """Cancel a message of a strict or `finish=True` class. A repeat is safe.
+        """Cancel a message. A repeat is safe.
 
         A message that has begun no step or ask is removed. In any other, the first wait without an outcome raises `CallCancelled`.
         This call waits neither for that nor for the mailbox, and needs no running instance.
@@ -372,8 +364,8 @@ class ActorAddress(_Address[M_contra, R_co, S_co, A_co]):
             message_id: The id with which the message was sent. The default is that of `using`.
 
         Raises:
-            InvalidRequest: The actor is unknown, has neither `strict` nor `finish`, or runs in processes before 0.10.0.
-            NoQuorum, Overloaded, VersionMismatch: Nothing was cancelled.
+            InvalidRequest: The actor is unknown, or a process of 0.11.0 runs it under rules that can't cancel.
+            NoQuorum, Overloaded: Nothing was cancelled.
             Indeterminate: The message may be cancelled. Repeat the call.
         """
         found: list[str] = []
@@ -392,7 +384,7 @@ class ActorAddress(_Address[M_contra, R_co, S_co, A_co]):
 
         Raises:
             InvalidRequest: The actor is unknown or can't wait, or the message has reached its limit of signals.
-            PayloadTooLarge, NoQuorum, Overloaded, DiskFull, VersionMismatch: Nothing was stored.
+            PayloadTooLarge, NoQuorum, Overloaded, DiskFull: Nothing was stored.
             Indeterminate: The signal may be stored. Repeat the call.
         """
         found: list[str] = []

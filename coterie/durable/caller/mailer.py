@@ -26,7 +26,6 @@ from coterie.actors.errors import (
     Overloaded,
     SessionExpired,
     StorageError,
-    VersionMismatch,
     describe,
     late_error,
 )
@@ -38,27 +37,13 @@ from coterie.durable.encoding.failures import error_of
 from coterie.proto.packing import pack
 from coterie.proto.record_batch import ORIGIN_HEADER
 from coterie.sdk.holder import HolderPorts
-from coterie.state.commands import Declined, Refused, decode_result
+from coterie.state.codec import decode_result
+from coterie.state.commands import Declined, Refused
 from coterie.state.durable import ask_queues, wait_queries
-from coterie.state.durable.commands import (
-    ID_TIME,
-    MAX_DATA,
-    MAX_MAIL,
-    UNTIL_RETRY,
-    AskLimit,
-    Mail,
-    Output,
-    RegisterActor,
-    SendMail,
-    decode_actor,
-    decode_outcomes,
-    is_of_format_10,
-    key_in,
-    lost_to_damage,
-    size_of,
-    unknown_actor,
-)
+from coterie.state.durable.commands import MAX_MAIL, AskLimit, RegisterActor, SendMail
 from coterie.state.durable.key_queries import decode_key, needs_retry
+from coterie.state.durable.messages import ID_TIME, MAX_DATA, UNTIL_RETRY, Mail, Output, key_in, size_of
+from coterie.state.durable.replies import decode_actor, decode_outcomes, lost_to_damage, unknown_actor
 from coterie.state.messages import StateRead, outcomes_of, request
 from coterie.transport.logs import Log
 
@@ -327,8 +312,6 @@ class Mailer:
 
     def _sampled(self, actor: str, overload: Overload, answer: LightFuture) -> None:
         now = self._ports.now()
-        # A node of 0.8.0 refuses the read, and a later node answers None until the cluster uses format 12. In both cases no limits or
-        # timeouts are sent, so no node gets a field that it can't apply.
         queues = ask_queues.decode_queues(answer.get()) if answer.error is None else None
         overload.sample(queues, now)
         if queues is not None and overload.unreported and now >= overload.report_at:
@@ -442,15 +425,11 @@ class Mailer:
         if isinstance(error, NoQuorum) and not isinstance(error, Overloaded):
             # The quorum is gone, so the timeouts of the calls that are still queued must not be blamed on overload.
             self._confirmed_at = -math.inf
-        blames_some = isinstance(error, VersionMismatch) and any(is_of_format_10(call.mail) for call in calls)
         for call, before in reversed(calls.items()):
             call.refusal = error
             if not isinstance(error, (Indeterminate, SessionExpired, AlreadyApplied)):
                 call.sent_at = before
-            if blames_some and not is_of_format_10(call.mail):
-                call.refusal = None
-                lane.queue.appendleft(call)
-            elif isinstance(error, PASSING) and (call.sent_at < math.inf or now < call.deadline - LAST_ATTEMPT):
+            if isinstance(error, PASSING) and (call.sent_at < math.inf or now < call.deadline - LAST_ATTEMPT):
                 lane.queue.appendleft(call)
                 lane.send_at = now + RETRY_PAUSE
             else:
@@ -512,7 +491,7 @@ def _trouble_of_key(answer: LightFuture) -> tuple[str, bool]:
 
 
 def _explain_wait(call: Call, cause: _Cause, otherwise: str, answer: LightFuture) -> None:
-    waits = wait_queries.decode_waits(answer.get()).waits if answer.error is None else []  # A node of 0.10.0 refuses the read.
+    waits = wait_queries.decode_waits(answer.get()).waits if answer.error is None else []
     cause.only_waits = bool(waits)
     cause.text = otherwise
     for wait in waits:

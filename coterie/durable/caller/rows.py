@@ -16,7 +16,7 @@ from coterie.durable.following.positions import FollowedRow, RowPosition
 from coterie.durable.rows import Rows, codecs_for
 from coterie.sdk.link import Link, first_call
 from coterie.state.durable.asks import Party
-from coterie.state.durable.commands import unknown_actor
+from coterie.state.durable.replies import unknown_actor
 from coterie.state.durable.row_queries import PAGE_ROWS, QUERY, RowPage, RowQuery, RowRange, decode_row_page
 from coterie.state.durable.user_rows import read_id
 from coterie.state.messages import StateRead

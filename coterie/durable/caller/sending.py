@@ -19,12 +19,13 @@ from coterie.actors.errors import Indeterminate, NoQuorum
 from coterie.actors.host_process import forks
 from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, clock
 from coterie.actors.runtime.futures import refused
-from coterie.durable.caller import lone
+from coterie.durable.caller import direct_sends
 from coterie.durable.caller.mailer import Call, Mailer, settle
 from coterie.sdk.holder import HolderPorts
 from coterie.sdk.link import Link, in_thread, innermost
 from coterie.sdk.link.reference import SharedRef, prompt_asker
-from coterie.state.durable.commands import Mail, Output, RegisterActor
+from coterie.state.durable.commands import RegisterActor
+from coterie.state.durable.messages import Mail, Output
 
 _actors: Final[weakref.WeakKeyDictionary[Link, Ref[Call]]] = weakref.WeakKeyDictionary()
 _expected: Final[weakref.WeakKeyDictionary[Link, list[str]]] = weakref.WeakKeyDictionary()
@@ -85,7 +86,7 @@ class Calls(Actor[Call | Callable[[], object]]):
         """Begin a call in the caller's thread. See `submit`."""
         # A call leaves `_arriving` only after the mailer has it. So with checks in this order, no message overtakes an earlier one.
         is_idle = blocks and not self._arriving and self._mailer.is_idle_for(call.actor)
-        if is_idle and self._shared is not None and lone.may_go_alone(call, now := clock.now()) and not self._has_lone_caller:
+        if is_idle and self._shared is not None and direct_sends.may_go_alone(call, now := clock.now()) and not self._has_lone_caller:
             try:
                 self._has_lone_caller = True
                 self._send_alone(self._shared, call, now)
@@ -107,12 +108,12 @@ class Calls(Actor[Call | Callable[[], object]]):
     def _send_alone(self, link: SharedRef, call: Call, now: float) -> None:
         self._give_ticket(call)
         try:
-            answer = lone.attempt(link, call, self._mailer.process, now, partial(self._send_in_own_thread, link))
+            answer = direct_sends.attempt(link, call, self._mailer.process, now, partial(self._send_in_own_thread, link))
         except BaseException:
             # An interrupted call goes on like any other, so the caller's next message can't overtake it.
             self._pass_on(call, refused(Indeterminate("the caller was interrupted")))
             raise
-        if lone.settle_if_done(call, answer):
+        if direct_sends.settle_if_done(call, answer):
             self._mailer.note_quorum(now)
         else:
             self._pass_on(call, answer)

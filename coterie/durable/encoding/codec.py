@@ -16,7 +16,7 @@ from coterie.sdk.payloads.reading import read_json
 from coterie.sdk.payloads.shapes import Shape, has_fields
 from coterie.sdk.payloads.unknown_fields import unknown_fields
 from coterie.sdk.payloads.writing import write
-from coterie.state.durable.commands import MAX_DATA
+from coterie.state.durable.messages import MAX_DATA
 
 # A mailbox labels raw bytes with this class name. On a topic, bytes have no class, because Go and HTTP clients send JSON as bytes.
 BYTES: Final = "bytes"

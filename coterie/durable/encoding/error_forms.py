@@ -12,7 +12,6 @@ import msgspec
 
 from coterie.actors.errors import CoterieError, describe
 from coterie.durable.encoding.error_values import STAND_IN, Forms, path_of, read_value, required, write_values
-from coterie.moved import pickled_as_in_0_10
 from coterie.sdk.calls.actor_call import warn_once
 from coterie.transport.interruptions import ignoring_errors
 
@@ -113,7 +112,6 @@ def read_error(form: ErrorForm) -> BaseException:
     return build(required(BaseException, *form.path), form.text, values, [read_error(each) for each in form.members])
 
 
-@pickled_as_in_0_10
 def build(cls: type[E], text: str, values: dict[str, object], members: Sequence[BaseException]) -> E:
     """Return an instance. If it can't make its text, one of a subclass has `text`."""
     error = _filled(cls, text, values, members)

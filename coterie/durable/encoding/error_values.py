@@ -16,6 +16,7 @@ from uuid import UUID
 
 import msgspec
 
+from coterie import stored_paths
 from coterie.actors.errors import UndecodablePayload
 from coterie.sdk.payloads.exact import ExactCodec
 from coterie.sdk.payloads.shapes import has_fields
@@ -120,6 +121,7 @@ def required(base: type[T], module: str, name: str) -> type[T]:
 
 def imported(base: type[T], module: str, name: str) -> type[T] | None:
     """Return a module's class with this name, or else the latest such class."""
+    module = stored_paths.PRESENT.get((module, name), module)
     found: object = sys.modules.get(module)
     for part in name.split("."):
         # The lookup uses `__dict__`, because a module's `__getattr__` could import something.

@@ -33,9 +33,8 @@ from coterie.durable.encoding.error_forms import (
     warn_of_loss,
 )
 from coterie.durable.encoding.error_values import Forms, imported, path_of, read_value, write_values
-from coterie.moved import pickled_as_in_0_10
 from coterie.sdk.calls.actor_call import warn_once
-from coterie.state.durable.commands import ERROR_DETAILS, Output
+from coterie.state.durable.messages import ERROR_DETAILS, Output
 from coterie.transport.interruptions import ignoring_errors
 
 DETAILS: Final = ERROR_DETAILS  # This header of an error reply holds the encoded `_Details`.
@@ -49,7 +48,6 @@ _UNFIT: Final = "_coterie_unfit"
 _REJECTED_BY_0_8: Final = re.compile(rb"RejectRecord: (?!the message doesn't fit |\S+ takes no messages; )")
 
 
-@pickled_as_in_0_10
 class ActorTraceback(Exception):
     """The `__cause__` of a caller's error. Its text is the traceback in the actor."""
 
@@ -80,7 +78,7 @@ def is_answer(error: BaseException) -> bool:
 
 
 def is_deliberate(error: BaseException) -> bool:
-    """Return whether an error ends its message although the class has `finish`.
+    """Return whether an error ends its message, so that no retry follows.
 
     `Deadlock` counts, since its circle would otherwise never open. A group is deliberate if all its errors are.
     """
@@ -96,6 +94,12 @@ def _is_deliberate(error: BaseException) -> bool:
     if isinstance(error, RejectRecord):
         return not is_unfit(error)
     return isinstance(error, HandlerFailed) and (type(error) is not HandlerFailed or DELIBERATE in vars(error))
+
+
+def deliberate(error: BaseException) -> BaseException:
+    """Let a plain `HandlerFailed` count as deliberate, and return it."""
+    vars(error)[DELIBERATE] = True
+    return error
 
 
 def unstorable(error: CoterieError) -> CoterieError:

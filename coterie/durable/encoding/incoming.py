@@ -10,7 +10,7 @@ from coterie.actors.errors import InvalidRequest, UndecodablePayload
 from coterie.durable.encoding.codec import Classes
 from coterie.durable.encoding.failures import unfit
 from coterie.durable.encoding.methods import MethodCall, method_named
-from coterie.state.durable.commands import method_in
+from coterie.state.durable.messages import method_in
 
 
 class Incoming(NamedTuple):

@@ -16,7 +16,7 @@ from coterie.proto.record_batch import CLASS_HEADER
 from coterie.sdk.calls.annotations import RESULT, Annotations
 from coterie.sdk.payloads.exact import ExactCodec
 from coterie.sdk.payloads.unknown_fields import unknown_fields
-from coterie.state.durable.commands import METHOD
+from coterie.state.durable.messages import METHOD
 from coterie.taskqueue.tasks.task_codec import TaskCodec, _Codec
 
 _OF_PYKKA: Final = frozenset({*dir(pykka.ThreadingActor), "actor_urn", "actor_inbox", "actor_stopped"})

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.messages.fields import as_actor_name
-from coterie.state.durable.commands import MAX_KEY
+from coterie.state.durable.messages import MAX_KEY
 from coterie.topics.function import MAX_CLUSTER_NAME
 
 

@@ -19,8 +19,8 @@ from coterie.durable.encoding.names import check_actor_name
 from coterie.proto.dead_letter import PARTIAL, letter_headers
 from coterie.proto.record_batch import CLASS_HEADER, KEY_HEADER, MAX_NAME, ORIGIN_HEADER
 from coterie.sdk import payloads
-from coterie.state import commands
-from coterie.state.durable.commands import ID_MARGIN, ID_TIME, MAILBOX, MAX_DATA, Ask, Mail, Output, ticket_of
+from coterie.state import codec
+from coterie.state.durable.messages import ID_MARGIN, ID_TIME, MAILBOX, MAX_DATA, Ask, Mail, Output, ticket_of
 from coterie.state.messages import DeliveryRules
 from coterie.state.tasks.commands import Enqueue
 
@@ -76,7 +76,7 @@ def outputs_of(sent: Sent, rules: DeliveryRules) -> list[Output]:
         mail = mail_of(check_actor_name(sent.name), sent.message, sent.message_id, sent.cls, sent.key)
         return [Output("tell", sent.name, mail.data, mail.headers, None, mail.ticket, mail.keep)]
     if isinstance(sent, Enqueued):
-        return [Output("enqueue", sent.command.task, commands.encode(sent.command)[1])]
+        return [Output("enqueue", sent.command.task, codec.encode(sent.command)[1])]
     if isinstance(sent, Publish):
         return [_published(sent, rules)]
     if is_one_record(sent.data):

@@ -16,7 +16,7 @@ from coterie.actors.host_process.annotations import written_annotations
 from coterie.durable.encoding.codec import Classes
 from coterie.durable.encoding.methods import MethodCall, method_of
 from coterie.sdk.calls.annotations import RESULT, Annotations
-from coterie.state.durable.commands import Output
+from coterie.state.durable.messages import Output
 from coterie.transport.logs import Log
 
 _log: Final = Log("coterie.payloads")

@@ -9,8 +9,9 @@ from typing import Any, Final
 from coterie.actors.errors import InvalidRequest, PayloadTooLarge, UndecodablePayload, describe
 from coterie.durable.encoding.failures import unstorable
 from coterie.durable.encoding.state import StateCodec
-from coterie.state.durable.commands import MAX_DATA, MAX_ROW_ID, Shelf
+from coterie.state.durable.messages import MAX_DATA
 from coterie.state.durable.row_queries import RowRange
+from coterie.state.durable.row_values import MAX_ROW_ID, Shelf
 from coterie.state.durable.user_rows import TEXT, TOP, number_id, read_id
 from coterie.transport.interruptions import raise_if_interrupted
 

@@ -9,7 +9,7 @@ from coterie.actors.errors import InvalidRequest, PayloadTooLarge
 from coterie.actors.messages.fields import as_id
 from coterie.actors.replication.publish_checks import check_name
 from coterie.durable.encoding.codec import Classes, encode_message
-from coterie.state.durable.commands import MAX_SIGNAL, label_in, ticket_of
+from coterie.state.durable.messages import MAX_SIGNAL, label_in, ticket_of
 
 
 def check_signal_name(name: str) -> str:

@@ -10,52 +10,34 @@ import contextlib
 from collections import defaultdict
 from collections.abc import Callable
 from functools import cached_property
-from typing import Any, Protocol
+from typing import Any
 
 from coterie.actors.errors import InvalidRequest, UndecodablePayload
 from coterie.durable.encoding.codec import ANY_JSON
 from coterie.durable.encoding.defaults import is_constant
-from coterie.moved import pickled_as_in_0_10
 from coterie.proto.tagged_json import TAG_KEY, is_unmarked
 from coterie.sdk import payloads
 from coterie.sdk.payloads.exact import ExactCodec
 from coterie.sdk.payloads.exact.containers import declared
 from coterie.sdk.payloads.exact.differences import Differences, Snapshot
 from coterie.sdk.payloads.exact.tags import lost_paths
-from coterie.state.durable.commands import MAX_DATA, MAX_GROWN_STATE, NO_STATE, STATE_IS_LOST
+from coterie.state.durable.messages import MAX_DATA, MAX_GROWN_STATE, NO_STATE, STATE_IS_LOST
 from coterie.transport.interruptions import ignoring_errors, raise_if_interrupted
 
 
-@pickled_as_in_0_10
 class NoFirstState(InvalidRequest):
     """Neither the type nor the constructor gives a state, and none is stored."""
 
 
-class KnowsFormat(Protocol):
-    has_format_10: bool
-    has_format_11: bool
-
-
 class StateMemory:
-    """The codec's memory of one instance's state.
+    """The codec's memory of one instance's state."""
 
-    Args:
-        cluster: The engine. None: no node of an earlier version remains.
-    """
+    __slots__ = ("data", "snapshot")
 
-    __slots__ = ("cluster", "data", "for_0_6", "snapshot")
-
-    def __init__(self, cluster: KnowsFormat | None = None) -> None:
-        self.cluster = cluster
+    def __init__(self) -> None:
         # While the state matches this snapshot, `data` is the state's checked JSON, so the state needn't be encoded again.
         self.snapshot: Snapshot | None = None
         self.data = b""
-        self.for_0_6 = False
-
-    @property
-    def cap(self) -> int:
-        """The bytes of the largest state that the cluster stores."""
-        return MAX_GROWN_STATE if self.cluster is None or self.cluster.has_format_11 else MAX_DATA
 
 
 def encode_given(codec: StateCodec | None, state: object) -> bytes:
@@ -97,11 +79,9 @@ class StateCodec:
         That is a copy if the state has one object in two places, since a successor has two. Raises InvalidRequest.
         """
         memory = memory or StateMemory()
-        for_0_6 = memory.cluster is not None and not memory.cluster.has_format_10
-        if memory.snapshot is not None and memory.for_0_6 == for_0_6 and memory.snapshot.matches(state):
+        if memory.snapshot is not None and memory.snapshot.matches(state):
             return memory.data, state
-        memory.data, state, memory.snapshot = self._exact.write(state, for_0_6, before=memory.snapshot, room=room)
-        memory.for_0_6 = for_0_6
+        memory.data, state, memory.snapshot = self._exact.write(state, before=memory.snapshot, room=room)
         return memory.data, state
 
     @cached_property

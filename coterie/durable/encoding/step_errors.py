@@ -14,7 +14,7 @@ from coterie.durable.encoding.error_forms import ROOM, ErrorForm, ErrorWriter, r
 from coterie.durable.encoding.error_values import path_of
 from coterie.durable.encoding.failures import DETAILS, ActorTraceback, traceback_of
 from coterie.sdk.calls.actor_call import warn_once
-from coterie.state.durable.commands import Output
+from coterie.state.durable.messages import Output
 from coterie.transport.interruptions import ignoring_errors, raise_if_interrupted
 
 MAX_DETAILS: Final = 2 * ROOM  # The stored details of a step's error may take this many bytes.

@@ -24,13 +24,11 @@ from coterie.actors.errors import (
     RowsReset,
     UndecodablePayload,
     Unreachable,
-    VersionMismatch,
 )
 from coterie.durable.encoding.rows import NUMBERS, RowCodec, why_unreadable
-from coterie.moved import pickled_as_in_0_10
 from coterie.state.durable.asks import Party
-from coterie.state.durable.commands import unknown_actor
 from coterie.state.durable.news import MARK_BYTES, QUERY, News, NewsQuery
+from coterie.state.durable.replies import unknown_actor
 from coterie.state.durable.user_rows import number_id
 from coterie.state.messages import StateRead
 from coterie.state.tables import pack, text_key
@@ -46,7 +44,6 @@ PASSING: Final = (NoQuorum, NotLeader, Indeterminate, Overloaded, Unreachable, p
 _CURSOR: Final = re.compile(rf"([0-9a-f]{{8}})\.([0-9a-f]{{{2 * MARK_BYTES}}})\.(-?[0-9]{{1,19}})")
 
 
-@pickled_as_in_0_10
 @dataclass(slots=True)
 class FollowedRow(Generic[T_co]):
     """A row, as `RowReader.follow` yields it.
@@ -136,8 +133,6 @@ class Position(ABC, Generic[T_co]):
 
     def failed(self, error: BaseException, asked_at: float, now: float) -> None:
         """Return if the read is worth repeating, and raise otherwise."""
-        if isinstance(error, InvalidRequest):  # The query is valid, so a refusal means that the node is too old to know the query.
-            raise VersionMismatch("follow and watch need a node of version 0.10.0 or later; upgrade the nodes first") from None
         limit = asked_at + self.timeout if self._revision is None else now + max(self.timeout, PATIENCE)
         self._give_up_at = min(self._give_up_at, limit)
         if now >= self._give_up_at or not isinstance(error, PASSING):

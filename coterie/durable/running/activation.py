@@ -14,7 +14,7 @@ from coterie.actors.errors import InvalidRequest, describe
 from coterie.actors.runtime import LightFuture
 from coterie.durable.call.call_rows import CallRows
 from coterie.durable.encoding.outputs import Sent
-from coterie.durable.encoding.state import NoFirstState, StateMemory
+from coterie.durable.encoding.state import NoFirstState
 from coterie.durable.running.call_names import of_key
 from coterie.durable.running.contexts import in_context
 from coterie.durable.running.instance import Instance, UnreadableState
@@ -22,7 +22,7 @@ from coterie.durable.running.performer import Performer
 from coterie.durable.running.tenure import Tenure
 from coterie.durable.turns.asks import Abandoned, Aborted
 from coterie.durable.turns.key_turn import KeyTurn, Obstacle, RowRead
-from coterie.state.durable.commands import Message
+from coterie.state.durable.messages import Message
 from coterie.state.durable.row_queries import RowRange
 
 
@@ -190,12 +190,7 @@ class Activation(Performer):
     def _create(self) -> Instance:
         engine = self._tenure.engine
         turn = self._turn
-        if self._definition.rows and not engine.has_format_13:
-            self._decline()
-            self._tenure.change(turn.give_back, "retry", "its class has rows, which need version 0.10.0 on all nodes; upgrade them")
-            raise _Declined
-        memory = StateMemory(engine)
-        self._instance = Instance(self._definition, turn.state, turn.token, lambda: engine.link, self._send, memory, turn.key, self, self)
+        self._instance = Instance(self._definition, turn.state, turn.token, lambda: engine.link, self._send, turn.key, self, self)
         return self._instance
 
     def _failed_to_start(self, message: Message, error: BaseException, began: float) -> None:

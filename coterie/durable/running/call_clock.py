@@ -13,7 +13,7 @@ from typing import Final
 from coterie.actors.host_process import frozen_time
 from coterie.durable.turns.calendar import shift_in, shifted, time_of
 from coterie.proto.record_batch import TIMER_HEADER
-from coterie.state.durable.commands import Identity, Message, TimerChange
+from coterie.state.durable.messages import Identity, Message, TimerChange
 
 # The frozen time is remembered for up to this many messages of a class, so that their retries see the same time.
 MAX_FROZEN: Final = 10_000

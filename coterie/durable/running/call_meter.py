@@ -17,7 +17,7 @@ from coterie.durable.encoding.methods import methods_of
 from coterie.durable.running.engine import Engine
 from coterie.proto.record_batch import CLASS_HEADER
 from coterie.state.durable.calls import BOUNDS, MAX_LISTED, MAX_METHOD, OTHERS, ReportCalls, Tally
-from coterie.state.durable.commands import METHOD, Message
+from coterie.state.durable.messages import METHOD, Message
 from coterie.state.messages import request
 
 EVERY: Final = 1.0  # This many seconds pass between two reports.
@@ -65,9 +65,6 @@ class CallMeter:
 
     def report(self) -> None:
         self._is_planned = False
-        if not self._engine.has_format_11:
-            self._plan()
-            return
         with self._mutex:
             tallies = dict(self._tallies)
             self._tallies.clear()

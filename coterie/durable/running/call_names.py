@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from coterie.state.durable.commands import Message, method_in
+from coterie.state.durable.messages import Message, method_in
 
 MAX_SHOWN: Final = 200  # Logs and spans show up to this many characters of a method's name or a key.
 

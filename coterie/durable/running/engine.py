@@ -17,12 +17,12 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 import msgpack
 import pykka
 
-from coterie.actors.errors import InvalidRequest
+from coterie.actors.errors import describe
 from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.messages import Applied, Request
 from coterie.actors.runtime import Actor, LightFuture, clock
 from coterie.durable.turns.suspects import Admission, Suspects
-from coterie.proto.formats import FORMAT_9, FORMAT_10, FORMAT_11, FORMAT_12, FORMAT_13, FORMAT_14, NEWEST_FORMAT
+from coterie.proto.formats import FORMAT_15, NEWEST_FORMAT, OLDEST_PEER
 from coterie.proto.packing import pack
 from coterie.sdk.calls.loop import EventLoop
 from coterie.sdk.link import Link
@@ -33,7 +33,7 @@ from coterie.state.messages import StateRead, request
 if TYPE_CHECKING:
     from coterie.sdk.shared.listeners import Hub
 
-# While nodes of earlier versions remain, the engine reads the cluster's format version at this interval, in seconds.
+# Until format 15 has begun, the engine reads the cluster's format version at this interval, in seconds.
 FORMAT_PAUSE: Final = 1.0
 FORMAT_TIMEOUT: Final = 5.0  # A request that reads or raises the cluster's format version times out after this many seconds.
 
@@ -61,15 +61,9 @@ class Engine(Actor[Alarm]):
         self.link = link
         self.locks = locks
         self.loop = loop
-        # This flag is true once the cluster uses format 10, so that no node of 0.6.0 remains. The flag never changes back.
-        self.has_format_10 = False
-        # This flag is true once the cluster uses format 11, so that no node of 0.7.0 remains. The flag never changes back.
-        self.has_format_11 = False
-        # This flag can become false again, since an operator may restore a backup of format 11 while this process runs. The flag must
-        # follow: under format 11, the cluster would drop the result of a step that has begun without a commit, and still confirm it.
-        self.has_format_12 = False
-        self.has_format_13 = False  # Each read of the format can also clear this flag, since an earlier backup may have been restored.
-        self.has_format_14 = False  # A read of the format can clear this flag too.
+        # This flag can become false again, since an operator may restore a backup of format 14 while this process runs.
+        self.has_format_15 = False
+        self._has_warned = False  # Whether the log says that the cluster can't begin the oldest format that this process writes.
         self._watches_format = False
         self._suspects = Suspects()
         # This heap holds the pending alarms as (time, sequence number, alarm), with the earliest first.
@@ -110,39 +104,37 @@ class Engine(Actor[Alarm]):
         return admission
 
     def learn_format(self) -> LightFuture[None]:
-        """Update the `has_format_…`. Call it in this thread, before each tenure.
+        """Begin the newest format that all nodes know. Call it in this thread.
 
-        The future fails if the node doesn't answer.
+        Call it before each tenure. The future fails if the node doesn't answer, or if the cluster stays below `OLDEST_PEER`.
         """
         known: LightFuture[None] = LightFuture()
 
         def on_read(read: LightFuture[bytes]) -> None:
-            form = self._note_format(read)
-            # A node of 0.6.0 refuses the query with `InvalidRequest`, which doesn't count as a failure here.
-            if read.error is not None and not isinstance(read.error, InvalidRequest) and not self.has_format_10:
+            self._note_format(read)
+            if read.error is not None:
                 known.fail(read.error)
-            elif FORMAT_9 <= form < NEWEST_FORMAT:
-                # This process activates the newest format itself. In a new or upgraded cluster, the leader may not do so before the first
-                # call.
-                begin(NEWEST_FORMAT)
+            else:
+                begin(NEWEST_FORMAT, msgpack.unpackb(read.get()))
+
+        def begin(form: int, current: int) -> None:
+            # The leader of a new or upgraded cluster may not begin a format before the first call, so this process asks for it.
+            if form > current:
+                self.ask_node(request(BEGIN_FORMAT[form](), FORMAT_TIMEOUT), partial(on_begun, form, current))
             else:
                 known.set(None)
 
-        def begin(form: int) -> None:
-            self.ask_node(request(BEGIN_FORMAT[form](), FORMAT_TIMEOUT), partial(on_begun, form))
-
-        def on_begun(form: int, begun: LightFuture[Applied]) -> None:
-            self.has_format_10 |= begun.error is None
-            self.has_format_11 |= begun.error is None and form >= FORMAT_11
-            self.has_format_12 |= begun.error is None and form >= FORMAT_12
-            self.has_format_13 |= begun.error is None and form >= FORMAT_13
-            self.has_format_14 |= begun.error is None and form >= FORMAT_14
-            begun_before = FORMAT_10 if self.has_format_10 else FORMAT_9
-            # An older node has prevented this format, but may know the previous format, so that one is tried next.
-            if not self.has_format_11 and form - 1 > begun_before:
-                begin(form - 1)
-            else:
+        def on_begun(form: int, current: int, begun: LightFuture[Applied]) -> None:
+            if begun.error is None:
+                self.has_format_15 |= form >= FORMAT_15
                 known.set(None)
+            elif form > OLDEST_PEER:
+                begin(form - 1, current)
+            else:
+                if not self._has_warned:
+                    self.log.warning("the actors of this process wait until format %d has begun: %s", form, describe(begun.error))
+                self._has_warned = True
+                known.fail(begun.error)
 
         self.ask_node(_format_query(), on_read)
         return known
@@ -155,16 +147,11 @@ class Engine(Actor[Alarm]):
         self._watches_format = True
         self.at(clock.now() + FORMAT_PAUSE, lambda: self.ask_node(_format_query(), on_read))
 
-    def _note_format(self, read: LightFuture[bytes]) -> int:
-        form: int = 0 if read.error is not None else msgpack.unpackb(read.get())
-        self.has_format_10 |= form >= FORMAT_10
-        self.has_format_11 |= form >= FORMAT_11
-        self.has_format_12 = form >= FORMAT_12
-        self.has_format_13 = form >= FORMAT_13
-        self.has_format_14 = form >= FORMAT_14
-        if not (self.has_format_14 or self._watches_format):
+    def _note_format(self, read: LightFuture[bytes]) -> None:
+        if read.error is None:
+            self.has_format_15 = msgpack.unpackb(read.get()) >= FORMAT_15
+        if not (self.has_format_15 or self._watches_format):
             self._watch_format()
-        return form
 
     def ask_node(self, message: Request[T], then: Callable[[LightFuture[T]], None]) -> None:
         """Send a request, and call `then` with its answer in this thread."""

@@ -14,11 +14,9 @@ import attrs
 
 from coterie.actors.handler import Record
 from coterie.actors.orm.databases import CoroutineConnections, FreshConnections
-from coterie.moved import pickled_as_in_0_10
 from coterie.sdk.calls.hooks import around
 
 
-@pickled_as_in_0_10
 @attrs.frozen
 class ActorRun:
     """One call of an actor. An `around_actor` hook gets it.

@@ -23,11 +23,12 @@ from coterie.durable.running.engine import Engine
 from coterie.durable.running.key_places import Tasks, Threads
 from coterie.durable.running.tenure import LOG, Tenure
 from coterie.durable.turns.asks import Aborted
+from coterie.durable.turns.batching import Effects
+from coterie.durable.turns.blocked_calls import MAX_HELD_UP
 from coterie.durable.turns.commits import BATCH_TIME
-from coterie.durable.turns.held_up import MAX_HELD_UP
 from coterie.durable.turns.key_turn import KeyTurn
 from coterie.durable.turns.key_worker import TAKEN, KeyWorker, Terms
-from coterie.durable.turns.turn import Effects, Turn
+from coterie.durable.turns.turn import Turn
 from coterie.sdk.shared.keeper import TaskLock
 from coterie.state.durable.repairs import Orders
 from coterie.state.messages import DeliveryRules

@@ -1,6 +1,6 @@
 """Decides how large a state may become, and when it is full. Pure code.
 
-Begun work may use a margin, so that an order is recorded after its charge. With `finish`, a state in that margin lets no new work begin.
+Begun work may use a margin, so that an order is recorded after its charge. A state in that margin lets no new work begin.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 from enum import Enum, auto
 from typing import Final
 
-from coterie.state.durable.commands import MAX_DATA
+from coterie.state.durable.messages import MAX_DATA, MAX_GROWN_STATE
 
 MARGIN: Final = 64 << 10  # A call that has begun a step or an ask may exceed the state's usual limit by this many bytes.
 
@@ -23,14 +23,14 @@ class WorkPhase(Enum):
     REFUSED = auto()
 
 
-def ceiling_for(size: int, cap: int) -> int:
+def ceiling_for(size: int) -> int:
     """Return the bytes up to which begun work may enlarge a state of this size.
 
     Only a deploy takes a state past the first margin. Its actor keeps working, up to the most that the cluster stores.
     """
-    return min(MAX_DATA + MARGIN, cap) if size <= MAX_DATA + MARGIN else cap
+    return MAX_DATA + MARGIN if size <= MAX_DATA + MARGIN else MAX_GROWN_STATE
 
 
-def limit_for(size: int, cap: int) -> int:
+def limit_for(size: int) -> int:
     """Return the bytes above which a state of this size is full."""
-    return max(MAX_DATA, ceiling_for(size, cap) - MARGIN)
+    return ceiling_for(size) - MARGIN

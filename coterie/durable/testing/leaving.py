@@ -11,7 +11,7 @@ from typing import NamedTuple
 from coterie.durable.turns.key_turn import KeyTurn
 from coterie.durable.turns.named_turn import NamedTurn
 from coterie.durable.turns.turn import Turn
-from coterie.state.durable.commands import Got
+from coterie.state.durable.journal_values import Got
 
 
 class Absence(NamedTuple):

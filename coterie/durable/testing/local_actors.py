@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import inspect
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, Literal, Protocol, Self, cast, overload
+from typing import TYPE_CHECKING, Any, Literal, Protocol, Self, Unpack, cast, overload
 
 import attrs
 import pykka
 
 from coterie.actors.errors import AlreadyApplied, InvalidRequest
-from coterie.actors.messages import Publish, RegisterHandler, StartAt
-from coterie.actors.messages.fields import Unfit
+from coterie.actors.messages import Publish, RegisterHandler
+from coterie.actors.messages.requests import RegisterOptions
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.durations import Duration, seconds
 from coterie.actors.runtime.futures import refused, succeeded, then
@@ -39,8 +39,9 @@ from coterie.durable.testing.waiting import raise_all
 from coterie.sdk.calls.actor_call import CURRENT_CALL
 from coterie.sdk.calls.loop import EventLoop
 from coterie.state.durable.asks import Party
-from coterie.state.durable.commands import Mail, Output, decode_outcomes
+from coterie.state.durable.messages import Mail, Output
 from coterie.state.durable.repairs import CancelMessage, CancelOutcome, SignalOutcome
+from coterie.state.durable.replies import decode_outcomes
 from coterie.state.tables import number_key, pack
 
 if TYPE_CHECKING:
@@ -71,8 +72,8 @@ class LocalActors:
     Each method, and each message to an address, returns once all messages that follow from it are handled. An `ask` raises as in a
     cluster. The error of a tell, a timer or a hook reaches the test unchanged. The end of a `with` block calls `on_stop`.
 
-    Only a class with `strict=True` or `finish=True` retries, at once. After ten attempts, its message keeps its place, and the test gets
-    the error. An `ask` then raises `DeadlineExceeded`. The actor's next message, or `advance`, begins further attempts.
+    A failed message runs again at once. After ten attempts, the test gets the error, and the message keeps its place, unless `strict=False`
+    makes it a dead letter. An `ask` then raises `DeadlineExceeded`. The actor's next message, or `advance`, begins further attempts.
 
     A call that sleeps, waits for a signal, or asks such a call leaves, and runs again after `advance` or `signal`. A `tell` then returns,
     and an `ask` raises `DeadlineExceeded`. The future of `submit` gets the reply once the call has ended.
@@ -107,71 +108,28 @@ class LocalActors:
         *,
         name: str | int | UUID,
         each: Literal["cluster", "key"] | None = None,
-        start_at: StartAt | None = None,
-        topics: str | None = None,
-        type: object = None,  # noqa: A002 - The parameter has the same name as in `RegisterHandler`.
-        args: Sequence[object] = (),
-        kwargs: Mapping[str, object] | None = None,
-        grace: Duration | None = None,
-        concurrency: int | None = None,
-        finish: bool = False,
-        strict: bool = False,
-        unfit: Unfit = "wait",
-        retries: float | None = None,
-        backoff: Duration | None = None,
-        max_backoff: Duration | None = None,
-        row_budget: int | str | None = None,
-        history: Duration | None = None,
-        history_budget: int | str | None = None,
-        timeout: Duration | None = None,
+        **options: Unpack[RegisterOptions],
     ) -> None:
         """Register a class, and start it unless it has keys.
 
-        The arguments are those of `RegisterHandler`. `start_at`, `grace`, `concurrency`, `retries` and the backoffs are only checked.
+        The arguments are those of `RegisterHandler`. `start_at`, `grace`, `concurrency` and the backoffs are only checked.
         """
-        self._register(
-            RegisterHandler(
-                cls,
-                name,
-                each,
-                start_at,
-                topics,
-                type=type,
-                args=args,
-                kwargs=kwargs or {},
-                grace=grace,
-                concurrency=concurrency,
-                finish=finish,
-                strict=strict,
-                unfit=unfit,
-                retries=retries,
-                backoff=backoff,
-                max_backoff=max_backoff,
-                row_budget=row_budget,
-                history=history,
-                history_budget=history_budget,
-                timeout=timeout,
-            )
-        )
+        self._register(RegisterHandler(cls, name, each, **options))
 
-    def deploy(
-        self, cls: type[pykka.Actor | StatefulActor[Any]], *, name: str | int | UUID, finish: bool | None = None, strict: bool | None = None
-    ) -> None:
+    def deploy(self, cls: type[pykka.Actor | StatefulActor[Any]], *, name: str | int | UUID, strict: bool | None = None) -> None:
         """Replace a registered class by its next version, which keeps the other options.
 
         The old instances stop. A stuck or waiting message keeps its place and its outcomes. It continues with `advance(0)`, or before
         the actor's next message.
 
         Args:
-            finish, strict: None keeps the option as it is.
+            strict: None keeps the option as it is.
         """
 
         async def replace() -> None:
             if (old := self._registered.get(check_actor_name(name))) is None:
                 raise InvalidRequest(f"no actor with the name {name!r} is registered; call register for its first version")
-            new = attrs.evolve(
-                old, ref=cls, finish=old.finish if finish is None else finish, strict=old.strict if strict is None else strict
-            )
+            new = attrs.evolve(old, ref=cls, strict=old.strict if strict is None else strict)
             offer, definition = self._define(new)
             self._node.clock.begin_message()
             self._registered[offer.name] = new
@@ -236,7 +194,8 @@ class LocalActors:
                 in the block, from 1.
 
         Raises:
-            AssertionError: At the end of the block, if no message has reached the point, or if the repeat has left an outcome unused.
+            AssertionError: At the end of the block, if no message has reached the point.
+            PathChanged: The repeat has not asked for the same steps and asks.
         """
         return self._node.repeats.after(point)
 
@@ -246,7 +205,7 @@ class LocalActors:
         Its next wait raises `CallCancelled`, unless that is too late.
 
         Args:
-            point: As in `repeat_after`, but only classes with `strict=True` or `finish=True` count.
+            point: As in `repeat_after`, but the records of topics don't count.
 
         Raises:
             AssertionError: At the end of the block, if no message has reached the point.

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from coterie.actors.host_process import frozen_time
 from coterie.durable.turns.calendar import shift_in, shifted, time_of
 from coterie.proto.record_batch import TIMER_HEADER
-from coterie.state.durable.commands import Message, TimerChange
+from coterie.state.durable.messages import Message, TimerChange
 
 JITTER: Final = 20  # Two measurements of the same shift of a frozen clock may differ by this many milliseconds.
 

@@ -23,14 +23,17 @@ from coterie.durable.testing.local_clock import LocalClock, Origin
 from coterie.durable.testing.repeats import Points
 from coterie.proto import dead_letter
 from coterie.proto.formats import NEWEST_FORMAT
-from coterie.state import commands
+from coterie.state import codec, commands
 from coterie.state.durable import commands as actors
 from coterie.state.durable import row_queries
 from coterie.state.durable.asks import Party
+from coterie.state.durable.journal_values import Got
 from coterie.state.durable.key_queries import decode_key
+from coterie.state.durable.messages import ID_TIME, KEYS, Mail, Message, Output, Page
 from coterie.state.durable.node import ActorReads
 from coterie.state.durable.receipts import MAX_STEP
 from coterie.state.durable.repairs import CancelMessage, CancelOutcome, RingTimers, SignalMessage, SignalOutcome
+from coterie.state.durable.replies import GrantedKey, decode_grants
 from coterie.state.durable.schedule import Schedule
 from coterie.state.durable.timers import Due, due_key, timer_key
 from coterie.state.durable.wait_queries import OF_MESSAGE, WaitQuery, decode_waits
@@ -44,8 +47,8 @@ NAME: Final = "local"  # The node and its only process have this name.
 RULES: Final = DeliveryRules(letters="coterie.local/refused")  # Dead letters go to a topic to which no application publishes.
 UNLIMITED: Final = 1 << 20  # This number is the limit for actors and for the slots of keys. No test should reach it.
 MAX_STALLS: Final = 1000  # A test fails once this many timers in a row have set a timer that was due at once. See `Origin.stalls`.
-FIRE_TIMERS: Final = commands.encode(actors.FireTimers())
-Item = TypeVar("Item", actors.Mail, actors.Output)
+FIRE_TIMERS: Final = codec.encode(actors.FireTimers())
+Item = TypeVar("Item", Mail, Output)
 
 
 class _ChosenTimer(Schedule):
@@ -78,9 +81,7 @@ class LocalNode:
         self.broadcasts: list[tuple[str, Any]] = []
         self.errors: list[BaseException] = []  # This list collects the errors that no caller gets, so that the test can raise them.
         self.repeats = Points("repeat_after", "none ran again")
-        self.cancels = Points(
-            "cancel_after", "none was cancelled (only classes with strict=True or finish=True count, and no records of topics)"
-        )
+        self.cancels = Points("cancel_after", "none was cancelled (the records of topics don't count)")
         self.table.receipts.follow(self.clock.now / 1000)
         self.passed = 0  # `advance` has moved the clock by this many nanoseconds in all.
         # This dict says how each timer depends on the wall clock, by (actor, key, timer name).
@@ -90,14 +91,13 @@ class LocalNode:
         self.ranks: dict[tuple[str, str, str], int] = {}
         self.numbers = itertools.count(1)
         self.tokens: dict[str, int] = {}  # This dict holds the fencing token of each actor's lock, by the actor's name.
-        self._finishes: dict[str, bool] = {}  # This dict holds the `finish` option of each class, by the actor's name.
         self._row_budgets: dict[str, int] = {}  # This dict holds the `row_budget` of each class in bytes, by the actor's name.
         self._topics: dict[str, str] = {}  # This dict holds the topic pattern of each actor that subscribes to topics.
         self._seqs: Counter[str] = Counter()  # This counter holds the latest sequence number of each topic.
-        self.records: dict[str, deque[actors.Message]] = {}  # Each actor has yet to handle these records of its topics.
+        self.records: dict[str, deque[Message]] = {}  # Each actor has yet to handle these records of its topics.
         # This counter holds the number of each class's latest grant. A grant allows a process to run one key.
         self._granted: Counter[str] = Counter()
-        self._grants: dict[Party, actors.GrantedKey] = {}  # These keys have been granted to the process, but their turns have not begun.
+        self._grants: dict[Party, GrantedKey] = {}  # These keys have been granted to the process, but their turns have not begun.
         # The calls of these actors have left to wait. Each returns with its next outcome, or when `passed` reaches its value.
         self.away: dict[Party, float] = {}
         self.on_return: Callable[[Party], object] = lambda party: None  # An outcome has ended the absence of this actor's call.
@@ -129,7 +129,7 @@ class LocalNode:
         return result
 
     def do(self, command: commands.Command) -> commands.Result:
-        result = commands.decode_result(self.apply(*commands.encode(command)))
+        result = codec.decode_result(self.apply(*codec.encode(command)))
         if isinstance(result, commands.Refused):
             raise InvalidRequest(result.text)
         return result
@@ -156,10 +156,9 @@ class LocalNode:
 
     # -- turns ------------------------------------------------------------------------------------------------------------------
 
-    def register(self, name: str, keyed: bool, topics: str, finish: bool, row_budget: int = 0) -> None:
-        self._finishes[name] = finish
+    def register(self, name: str, keyed: bool, topics: str, row_budget: int = 0) -> None:
         self._row_budgets[name] = row_budget
-        self.lock(name, actors.KEYS if keyed else PREFIX)
+        self.lock(name, KEYS if keyed else PREFIX)
         self.do(SetLimits())  # This command comes after the lock, so that the first fencing token is 1.
         self.do(actors.BEGIN_FORMAT[NEWEST_FORMAT]())
         self.do(actors.RegisterActor(name, most=UNLIMITED, keyed=keyed))
@@ -169,8 +168,7 @@ class LocalNode:
         elif topics:
             self._topics[name] = topics
 
-    def deploy(self, name: str, keyed: bool, finish: bool, row_budget: int = 0) -> None:
-        self._finishes[name] = finish
+    def deploy(self, name: str, keyed: bool, row_budget: int = 0) -> None:
         self._row_budgets[name] = row_budget
         if keyed:
             self.store_keys(name)
@@ -183,13 +181,13 @@ class LocalNode:
         self.tokens[name] = self._state.revision
 
     def store_keys(self, name: str, *steps: actors.KeyCommit) -> None:
-        command = actors.KeyCommits(name, actors.KEYS + name, self.tokens[name], UNLIMITED, list(steps), RULES.letters)
-        self.do(command._replace(keeps_outcomes=True, reads=NEWEST_FORMAT, finish=self._finishes[name], row_budget=self._row_budgets[name]))
+        command = actors.KeyCommits(name, KEYS + name, self.tokens[name], UNLIMITED, list(steps), RULES.letters)
+        self.do(command._replace(keeps_outcomes=True, reads=NEWEST_FORMAT, finish=True, row_budget=self._row_budgets[name]))
 
-    def take_grant(self, party: Party) -> actors.GrantedKey | None:
+    def take_grant(self, party: Party) -> GrantedKey | None:
         name = party.actor
         while party not in self._grants:
-            page = actors.decode_grants(self.query("grants", name, actors.KEYS + name, self._granted[name], 0))
+            page = decode_grants(self.query("grants", name, KEYS + name, self._granted[name], 0))
             if not page.grants:
                 return None
             self._granted[name] = page.grants[-1].grant
@@ -198,7 +196,7 @@ class LocalNode:
 
     # -- messages ---------------------------------------------------------------------------------------------------------------
 
-    def send(self, name: str, mail: actors.Mail) -> None:
+    def send(self, name: str, mail: Mail) -> None:
         """Add a message of the test. Raises InvalidRequest or Overloaded."""
         self.clock.begin_message()
         self.entry += 1
@@ -232,27 +230,27 @@ class LocalNode:
     def reread_grant(self, party: Party) -> None:
         """Call this after a cancel, since a grant may still contain that message."""
         if (granted := self._grants.get(party)) is not None:
-            self._grants[party] = next(self.table.keyed[party.actor].granted_keys(actors.KEYS + party.actor, granted.grant - 1))
+            self._grants[party] = next(self.table.keyed[party.actor].granted_keys(KEYS + party.actor, granted.grant - 1))
 
     def subscribers(self, topic: str) -> list[str]:
         return [name for name, pattern in self._topics.items() if fnmatchcase(topic, pattern)]
 
-    def publish(self, record: actors.Output, order: int = 0) -> None:
+    def publish(self, record: Output, order: int = 0) -> None:
         topic = record.target
         self._seqs[topic] += 1
         for name in self.subscribers(topic):
             self.records[name].append(
-                actors.Message(self.entry, order, topic, self._seqs[topic], self.clock.now / 1000, record.data, record.headers)
+                Message(self.entry, order, topic, self._seqs[topic], self.clock.now / 1000, record.data, record.headers)
             )
 
     def fetch(self, name: str) -> bytes:
         """Return the next `Page` of a named actor, from its mailbox and its topics."""
         mail, more = self.table.mail(name, self.table[name].handled)
-        return pack(actors.Page(sorted([*mail, *self.records[name]])[: len(mail) if more else None]))
+        return pack(Page(sorted([*mail, *self.records[name]])[: len(mail) if more else None]))
 
     # -- calls that wait --------------------------------------------------------------------------------------------------------
 
-    def leave(self, party: Party, waiting: actors.Got, seconds: float) -> None:
+    def leave(self, party: Party, waiting: Got, seconds: float) -> None:
         """Keep a call away until it gets an outcome, or for so long."""
         self.ranks[*party, ""] = next(self.numbers)
         if not self.table.journals.has_outcome(party, waiting):
@@ -370,4 +368,4 @@ class LocalNode:
 
 def without_margin(item: Item) -> Item:
     """Let a `message_id` count no longer than a cluster promises."""
-    return item._replace(keep=actors.ID_TIME + 1) if item.keep else item
+    return item._replace(keep=ID_TIME + 1) if item.keep else item

@@ -18,8 +18,8 @@ from coterie.durable.testing.local_node import LocalNode
 from coterie.durable.testing.local_runner import no_node
 from coterie.state.durable import news
 from coterie.state.durable.asks import Party
-from coterie.state.durable.commands import RowChanges
 from coterie.state.durable.row_queries import QUERY, RowPage, RowQuery, RowRange, decode_row_page
+from coterie.state.durable.row_values import RowChanges
 from coterie.state.tables import pack
 
 # A `Read` has the signature of `LocalNode.read`: it takes a query's name and its encoded arguments.

@@ -1,4 +1,4 @@
-"""Lets a strict attempt go on without waiting for the time of a cluster.
+"""Lets an attempt go on without waiting for the time of a cluster.
 
 The clock of a local turn stands still during a call. So nothing that waits for it would ever end: the pause before the next try of a step,
 the stall of a replay, or an ask of a stuck callee. A call that only waits leaves, so that the test can signal it or move the clock.
@@ -17,13 +17,13 @@ from typing import Final, Protocol
 
 from coterie.actors.errors import DeadlineExceeded, describe
 from coterie.actors.host_process import forks
-from coterie.durable.call.call import LEAD_PASSES
+from coterie.durable.call.branches import LEAD_PASSES
 from coterie.durable.turns.asks import Asked, BranchWork
-from coterie.durable.turns.strict.tracked import StrictPhase, Tracked
-from coterie.durable.turns.strict.waits import StrictWaits
+from coterie.durable.turns.tracked_wait import Tracked, TrackedPhase
+from coterie.durable.turns.waits import Waits
 from coterie.state.durable.asks import Party
 
-MAX_ATTEMPTS: Final = 10  # A message, or a wait of a strict one, gets this many tries in a row, after which the test gets its error.
+MAX_ATTEMPTS: Final = 10  # A message or a wait gets this many tries in a row, after which the test gets its error.
 # A call whose waits are all stuck stays for this many real seconds if it has branches or timers, since those may still end a wait.
 LAST_CHANCE: Final = 0.1
 # A call whose branches work outside its waits leaves once no wait has begun or ended for this many real seconds. The test would otherwise
@@ -36,7 +36,7 @@ class Paced(Protocol):
 
     @property
     def now(self) -> float: ...
-    def change_soon(self, function: Callable[[], object]) -> None: ...
+    def change_soon(self, function: Callable[[], object], unless: Callable[[], bool]) -> None: ...
     def skip_to(self, moment: float) -> None: ...
     def wait_for_callees(self, callees: Mapping[Party, BaseException]) -> None: ...
     def find_work(self) -> BranchWork: ...
@@ -44,7 +44,7 @@ class Paced(Protocol):
 
 
 class Pacer:
-    """Follows one strict attempt. Only a thread that may use the node calls it.
+    """Follows one attempt. Only a thread that may use the node calls it.
 
     Args:
         loop: That of the call, if it is a coroutine.
@@ -56,7 +56,7 @@ class Pacer:
         has_left: Whether the attempt has ended because its waits keep failing.
     """
 
-    def __init__(self, runner: Paced, waits: StrictWaits, loop: asyncio.AbstractEventLoop | None, patience: float) -> None:
+    def __init__(self, runner: Paced, waits: Waits, loop: asyncio.AbstractEventLoop | None, patience: float) -> None:
         self._runner = runner
         self.waits = waits
         self._loop = loop
@@ -123,10 +123,10 @@ class Pacer:
         return self.waits.only_waits and all(map(self._is_resting, self.waits.unfinished))
 
     def _is_failing(self, wait: Tracked) -> bool:
-        return wait.phase is StrictPhase.PAUSED or self._has_stuck_callee(wait)
+        return wait.phase is TrackedPhase.PAUSED or self._has_stuck_callee(wait)
 
     def _is_resting(self, wait: Tracked) -> bool:
-        return wait.phase is StrictPhase.WAITING or (wait.phase is StrictPhase.ASKING and wait in self.resting_asks)
+        return wait.phase is TrackedPhase.WAITING or (wait.phase is TrackedPhase.ASKING and wait in self.resting_asks)
 
     def _leave_unless_working(self, pause: float) -> None:
         self._idle += max(pause, 0.001)
@@ -135,7 +135,7 @@ class Pacer:
             self._runner.leave_to_wait()
 
     def _has_stuck_callee(self, wait: Tracked) -> bool:
-        return wait.phase is StrictPhase.ASKING and wait in self.stuck_asks
+        return wait.phase is TrackedPhase.ASKING and wait in self.stuck_asks
 
     def _end_stuck_waits(self) -> None:
         """Let the ask with the shortest timeout expire, or else end the attempt."""
@@ -160,14 +160,14 @@ class Pacer:
         cancelled = self._cancelled = threading.Event()
 
         def act() -> None:
-            if not cancelled.is_set():
-                self.cancel()
-                action()
+            self.cancel()
+            action()
 
         def settle(passes: int) -> None:
             # On a busy machine, the event loop may not have run during the wait. Its ready tasks and due timers must come first.
             if self._loop is None or not passes:
-                self._runner.change_soon(act)
+                # Each change plans anew. So a cancelled plan must make none, or two plans could keep cancelling each other.
+                self._runner.change_soon(act, unless=cancelled.is_set)
             else:
                 self._loop.call_soon_threadsafe(settle, passes - 1)
 

@@ -1,4 +1,4 @@
-"""Chooses the message that a test runs again or cancels, and judges the result."""
+"""Chooses the message that a test runs again or cancels."""
 
 from __future__ import annotations
 
@@ -7,8 +7,7 @@ from collections.abc import Callable, Iterator
 
 from coterie.actors.errors import InvalidRequest
 from coterie.durable.turns.asks import Beginning, StepStart
-from coterie.state.durable.commands import method_in
-from coterie.state.durable.findings import UNUSED
+from coterie.state.durable.messages import method_in
 
 Point = str | int | Callable[..., object]
 
@@ -28,7 +27,6 @@ class Points:
         self._point: str | int | None = None
         self._seen: list[str] = []  # This list describes the asks and steps that have completed, up to the point.
         self._is_reached = False
-        self.faults: list[str] = []
 
     @contextlib.contextmanager
     def after(self, point: Point) -> Iterator[None]:
@@ -44,11 +42,10 @@ class Points:
             raise InvalidRequest(f"{self._method} has got {point!r:.80}; pass the name of a step, a method, or a number from 1")
         self._seen = []
         self._is_reached = False
-        self.faults = []
         try:
             yield
         except Exception:
-            self._check()  # The check also runs after an error, since the test may expect that error, which must not hide a fault.
+            self._check()  # The check also runs after an error, since the test may expect that error, which must not hide a missed point.
             raise
         else:
             self._check()
@@ -59,8 +56,6 @@ class Points:
         if not self._is_reached:
             point = f"ask or step number {self._point}" if isinstance(self._point, int) else self._point
             raise AssertionError(f"no message has completed {point}, so {self._missed}; completed: {', '.join(self._seen) or 'none':.1000}")
-        if self.faults:
-            raise AssertionError(self.faults[0] + (". The arguments of an ask must stay the same too" if UNUSED in self.faults[0] else ""))
 
     def is_point(self, wait: Beginning) -> bool:
         """Note a completed ask or step. Returns whether it is the point."""

@@ -12,13 +12,14 @@ from coterie.durable.running.failure_log import Failure, FailureLog, Place
 from coterie.proto.dead_letter import PREFIX
 from coterie.proto.packing import pack
 from coterie.sdk.link import Link
-from coterie.state.commands import Counted, decode_result
+from coterie.state.codec import decode_result
+from coterie.state.commands import Counted
 from coterie.state.durable.asks import Party
-from coterie.state.durable.commands import unknown_actor
 from coterie.state.durable.letter_queries import decode_letters
 from coterie.state.durable.letters import Letter
 from coterie.state.durable.pending import MAX_TIMERS, PendingTimer, PendingWork, decode_timers, decode_work
 from coterie.state.durable.repairs import MAX_STEP, RetryActor, RingTimers
+from coterie.state.durable.replies import unknown_actor
 from coterie.state.messages import StateRead, request
 from coterie.transport.interruptions import ignoring_errors
 

@@ -9,7 +9,7 @@ from datetime import datetime
 
 from coterie.actors.host_process.imports import IMPORTING
 from coterie.proto.record_batch import CRON_HEADER, PLAN_HEADER, RUNG_HEADER, SHIFT_HEADER, UNPLANNED_HEADER
-from coterie.state.durable.commands import Identity, Message, Plan, TimerChange
+from coterie.state.durable.messages import Identity, Message, Plan, TimerChange
 
 
 def time_of(message: Message) -> int:

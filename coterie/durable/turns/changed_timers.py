@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from typing import NamedTuple
 
-from coterie.state.durable.commands import Message, Tick, TimerChange
+from coterie.state.durable.messages import Message, Tick, TimerChange
 
 
 class Revision:

@@ -17,19 +17,12 @@ from coterie.actors.runtime import LightFuture
 from coterie.durable.turns.asks import RETRY_PAUSE, Asked, Beginning, NodeWaitStart, StepStart
 from coterie.durable.turns.changed_timers import Revision
 from coterie.sdk.holder import HolderPorts
-from coterie.state.commands import Result, decode_result
-from coterie.state.durable.commands import (
-    OVERHEAD,
-    Ask,
-    Checkpoint,
-    KeyCommits,
-    Mark,
-    Notes,
-    Output,
-    RowChanges,
-    TimerChange,
-    size_of,
-)
+from coterie.state.codec import decode_result
+from coterie.state.commands import Result
+from coterie.state.durable.commands import Checkpoint, KeyCommits
+from coterie.state.durable.journal_values import Mark, Notes
+from coterie.state.durable.messages import OVERHEAD, Ask, Output, TimerChange, size_of
+from coterie.state.durable.row_values import RowChanges
 from coterie.state.messages import outcomes_of, request
 
 BATCH_TIME: Final = 0.05  # Effects wait at most this many seconds for the effects of further messages, so that they can share a commit.
@@ -130,7 +123,7 @@ class Committer:
 
         If `then` gets None, the command may or may not have taken effect. Send its effects again, since the cluster recognizes a repeat.
         """
-        message = request(command._replace(lacks_space=True) if self.is_full and command.reads else command, TIMEOUT)
+        message = request(command._replace(lacks_space=True) if self.is_full else command, TIMEOUT)
         message.continues = True  # The command continues work that the cluster has accepted, so it may use half of the disks' reserve.
         message.frees = self.is_full and growth <= self.room
         self.ready_at = None

@@ -102,8 +102,7 @@ class KeyMemory:
 
     def admit(self, turn: KeyTurn) -> None:
         """Load, defer or refuse the turn of a new grant."""
-        # Nodes before format 13 can't say for which keys other actors wait. With such nodes, a limit could stall a chain of asks.
-        is_limited = turn.loaded_bytes > SMALL_TURN and self._around.has_format_13()
+        is_limited = turn.loaded_bytes > SMALL_TURN
         self._usual_messages += NEWEST_SHARE * ((turn.message_bytes if is_limited else 0) - self._usual_messages)
         if not is_limited or (self._has_room and not self._deferred and not self._avoids(turn)):
             self._owner.load(turn)

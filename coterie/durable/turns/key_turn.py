@@ -9,12 +9,17 @@ from typing import Final, NamedTuple, Protocol
 from coterie.actors.errors import InvalidRequest, describe
 from coterie.actors.runtime import LightFuture
 from coterie.durable.turns.asks import Abandoned, Answers
+from coterie.durable.turns.batching import Effects, TurnPhase
 from coterie.durable.turns.commits import BATCH_TIME, TIMEOUT, Batch
 from coterie.durable.turns.row_changes import count_of, freed_by, merge, size_of_changes
 from coterie.durable.turns.surroundings import Surroundings
-from coterie.durable.turns.turn import CallPhase, Effects, Turn, TurnPhase
-from coterie.state.durable.commands import UNTIL_RETRY, Ending, Got, GrantedKey, KeyCommit, Message, Output, RowChanges, label_in
+from coterie.durable.turns.turn import CallPhase, Turn
+from coterie.state.durable.commands import Ending, KeyCommit
+from coterie.state.durable.journal_values import Got
+from coterie.state.durable.messages import UNTIL_RETRY, Message, Output, label_in
+from coterie.state.durable.replies import GrantedKey
 from coterie.state.durable.row_queries import QUERY, RowPage, RowQuery, RowRange, decode_row_page
+from coterie.state.durable.row_values import RowChanges
 from coterie.state.messages import StateRead
 from coterie.state.tables import pack
 
@@ -209,12 +214,14 @@ class KeyTurn(Turn):
         # The journal has shown that the last message needs no call, so the turn has nothing left to do.
         if self.call is CallPhase.IDLE and not self._messages and self.phase is TurnPhase.OPEN:
             self.give_back()
+        elif self.call is CallPhase.IDLE and self._retry is not None and self.phase is TurnPhase.OPEN:
+            self.give_back("retry")  # The journal has shown that the message must wait for an upgrade.
         self._owner.follow(self)
 
     def _opened(self) -> None:
         self._owner.collect(self)
 
-    # -- a strict call that only waits ------------------------------------------------------------------------------------------
+    # -- a call that only waits -------------------------------------------------------------------------------------------------
 
     @property
     def may_leave(self) -> bool:
@@ -269,8 +276,8 @@ class KeyTurn(Turn):
         self.version = -1
         self.close()
         # A running step would run twice if it were cut off, so `flush` abandons the call after that step.
-        if self._waits is not None and self._waits.runs_step:
-            self._waits.withhold_steps()
+        if (waits := self.message_waits) is not None and waits.runs_step:
+            waits.withhold_steps()
         else:
             self._abandon()
 
@@ -324,7 +331,7 @@ class KeyTurn(Turn):
             attempt=None if self._suspicion is None else self._suspicion.announced,
             withdrawn=tuple(batch.withdrawn),
             asks=batch.seal(),
-            notes=batch.noted if batch.noted is not None and self._around.has_format_11() else None,
+            notes=batch.noted,
             rows=tuple(batch.rows.values()),
             runs=() if self._runs is None else self._take_runs(),
         )

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from coterie.state.durable.commands import OVERHEAD, RowChanges, Shelf
+from coterie.state.durable.messages import OVERHEAD
+from coterie.state.durable.row_values import RowChanges, Shelf
 
 
 def merge(into: dict[str, RowChanges], later: Iterable[RowChanges]) -> None:

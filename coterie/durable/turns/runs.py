@@ -17,20 +17,9 @@ from coterie.actors.handler_messages import REQUEUED
 from coterie.durable.turns.commits import Batch
 from coterie.proto.record_batch import CLASS_HEADER, IDENTITY_HEADER
 from coterie.sdk import INTERNAL_PACKAGES
-from coterie.state.durable.commands import (
-    KEPT_BYTES,
-    KEPT_STEPS,
-    KEPT_TEXT,
-    Cut,
-    Identity,
-    Message,
-    RetryLimits,
-    Run,
-    RunEvent,
-    TimerChange,
-    cut,
-)
 from coterie.state.durable.history_tables import class_of
+from coterie.state.durable.journal_values import KEPT_BYTES, KEPT_STEPS, KEPT_TEXT, Cut, RetryLimits, Run, RunEvent, cut
+from coterie.state.durable.messages import Identity, Message, TimerChange
 from coterie.state.tables import pack
 
 KEPT_TIMERS: Final = 20

@@ -14,7 +14,7 @@ from typing import Final, Protocol
 
 from coterie.actors.runtime import LightFuture
 from coterie.sdk.holder import HolderPorts
-from coterie.state.durable.commands import SUSPICIOUS, Attempt, Message
+from coterie.state.durable.messages import SUSPICIOUS, Attempt, Message
 
 AT_ONCE: Final = (4096, 64, 8, 1)  # This many suspects may run together after 0, 1, 2, and 3 or more deaths have counted against them.
 LONGEST_RUN: Final = 600.0  # After this many seconds, a suspect that hangs no longer holds up the other suspects.

@@ -1,578 +1,540 @@
-"""How one call waits for the outcomes of its asks and steps. Pure code.
+"""The state machine of one attempt at a message. Pure code.
 
-Each wait moves through the phases of `WaitPhase`. A step waits until it may begin, and then until its result is stored.
-`Replay` finds the entries of earlier attempts, and `ReplayOrder` says when their outcomes are due.
+1. The method never sees an unexpected error of a step or a callee. The wait is tried again, until it succeeds or gives up.
+2. The method gets one outcome at a time. Once further work follows an outcome, each later attempt gets it in the same order.
+3. Nothing new begins until the method has asked for the whole stored path. If the method doesn't, the attempt fails with `PathChanged`.
+
+This file replays the path, and orders the outcomes. It builds on `wait_tries`, `wait_leaving` and `wait_table`.
 """
 
 from __future__ import annotations
 
+import heapq
 import math
-from collections import Counter, deque
-from collections.abc import Callable, Collection
-from functools import partial
-from typing import Final, Protocol, TypeVar
+from collections.abc import Callable
+from typing import Final
 
-from coterie.actors.errors import InvalidRequest, PayloadTooLarge
-from coterie.durable.encoding.failures import is_unstorable, unstorable
+from coterie.actors.errors import DeadlineExceeded
+from coterie.durable.encoding.failures import is_refusal, is_unstorable, overtime
 from coterie.durable.turns.asks import (
     RUN,
-    Abandoned,
     Asked,
     AttemptEnded,
     Beginning,
-    StepResult,
-    StepStart,
+    Cancelled,
+    Guard,
+    Inspected,
+    Interruptible,
+    MethodEnded,
+    NodeWaitStart,
+    Overtime,
+    Settled,
+    SignalUsed,
+    StepFailed,
+    Uncancelled,
     Wait,
-    WaitPhase,
+    WaitEvent,
+    Woken,
     beginning_of,
 )
-from coterie.durable.turns.commits import BATCH_BYTES, Batch
-from coterie.durable.turns.replay import Replay
-from coterie.durable.turns.replay_order import ORDER_WAIT, ReplayOrder
-from coterie.state.durable.commands import CHANGED, MAX_ASKS, Got, Identity, Mark, Output, mark_of, size_of
+from coterie.durable.turns.cursor import Cursor
+from coterie.durable.turns.surroundings import Surroundings
+from coterie.durable.turns.tracked_wait import Tracked, TrackedPhase
+from coterie.durable.turns.wait_errors import causes_of, describe_wait, listed
+from coterie.durable.turns.wait_names import WaitNames
+from coterie.durable.turns.wait_table import UNDER_WAY, Waiter, resolve_wait
+from coterie.durable.turns.wait_tries import RetriedWaits, remark_on_retries
+from coterie.state.durable.journal_values import (
+    Departure,
+    EventKind,
+    MarkKind,
+    PathEvent,
+)
+from coterie.state.durable.messages import Identity, Output, size_of
+from coterie.state.durable.paths import failure_id
 
-# The asks for which one call waits may have this many bytes in all, because they must fit into one request.
-MAX_WAITING_BYTES: Final = 12 << 20
-MAX_RESULT_BYTES: Final = 64 << 20  # The results of one message's steps may have this many bytes in all.
-_AWAITED: Final = (WaitPhase.PENDING, WaitPhase.EARLY)  # In these phases, a wait is open and has an id.
-_DELAYED: Final = (WaitPhase.EARLY, WaitPhase.UNMATCHED)  # In these phases, the replay of an earlier attempt delays a wait.
-_W = TypeVar("_W", bound=Wait)
-
-
-class Waiter(Protocol):
-    """The part of a `Turn` that the waits of its call use."""
-
-    repays_asks: bool
-
-    def batch(self) -> Batch: ...
-    def read_outcome(self, wait: Beginning) -> None: ...
-    def follow_waits(self) -> None: ...
+_METHOD_HAS_ENDED: Final = "the method that made this ask or step has ended"
 
 
-class _WaitTable:
-    """Finds the waits of a call by their phase. Only `move` changes a phase."""
-
-    def __init__(self) -> None:
-        self.open: dict[Wait, None] = {}  # `open`, `unmatched` and `held` are ordered sets, which keep the waits in their order of arrival.
-        self.unmatched: dict[Asked, None] = {}
-        self.held: dict[Wait, None] = {}
-        self.postponed = 0
-        self.open_asks = 0
-        self.open_bytes = 0
-        # The number of PENDING or EARLY waits for each id. Asks with the same `message_id` share an id.
-        self._awaited: Counter[bytes] = Counter()
-
-    def is_awaited(self, wait_id: bytes) -> bool:
-        return self._awaited[wait_id] > 0
-
-    def move(self, wait: Wait, phase: WaitPhase) -> None:
-        before = wait.phase
-        was_open = wait.is_open
-        wait.phase = phase
-        if change := wait.is_open - was_open:
-            _include(self.open, wait, wait.is_open)
-            self.open_asks += change * isinstance(wait, Asked)
-            self.open_bytes += change * wait.size
-        self._awaited[wait.id] += (phase in _AWAITED) - (before in _AWAITED)
-        self.postponed += (phase is WaitPhase.POSTPONED) - (before is WaitPhase.POSTPONED)
-        _include(self.held, wait, phase is WaitPhase.HELD)
-        if isinstance(wait, Asked):
-            _include(self.unmatched, wait, phase is WaitPhase.UNMATCHED)
-
-
-def _include(waits: dict[_W, None], wait: _W, belongs: bool) -> None:
-    if belongs:
-        waits[wait] = None
-    else:
-        waits.pop(wait, None)
-
-
-class _Steps:
-    """The steps of one call, and the storing of their results.
-
-    Attributes:
-        started: The steps that run or have a result, by name.
-        running: The ids of the steps that have begun, and have neither failed nor a stored result.
-        result_bytes: The size of the steps' results, over all attempts at the message.
-    """
-
-    def __init__(self, turn: Waiter, replay: Replay, stored: Callable[[Wait, Output], object]) -> None:
-        self._turn = turn
-        self._stored = stored
-        self.started: dict[str, StepStart] = {}
-        self.running: set[bytes] = set()
-        self.result_bytes = sum(each.size for each in replay.stored.values() if not each.callee)
-        # The results and stored failures (marks) that have not fitted into a batch yet.
-        self._unsent: deque[tuple[Wait, Output, Mark | None]] = deque()
-        self._filled: Batch | None = None  # The latest batch to which `_fill_batch` has added an entry.
-
-    def forget(self, start: StepStart) -> None:
-        """Free the name of a step that has failed, so that the call can try again."""
-        self.running.discard(start.entry_id)
-        del self.started[start.name]
-
-    def store(self, wait: Wait, result: Output, mark: Mark | None = None) -> None:
-        """Store the result of a step, or the mark with which a wait ends."""
-        self.result_bytes += size_of(result)
-        self._unsent.append((wait, result, mark))
-        self._fill_batch()
-
-    def drop_unsent(self) -> None:
-        self._unsent.clear()
-
-    def _fill_batch(self) -> None:
-        while self._unsent:
-            batch = self._turn.batch()
-            if batch is self._filled and batch.size >= BATCH_BYTES:  # The batch is full. The remaining results follow once it is stored.
-                return
-            self._filled = batch
-            wait, result, mark = self._unsent.popleft()
-            if mark is None:
-                assert isinstance(wait, StepResult)
-                batch.notes().results.append((wait.start.step, result))
-                batch.size += size_of(result)
-            else:
-                batch.add_mark(mark)
-            batch.waiters.append(partial(self._committed, wait, result))
-
-    def _committed(self, wait: Wait, result: Output, is_stored: bool) -> None:
-        # The call gets a step's result only after that result is committed. Otherwise the call could pass the result to its next step, and
-        # die. The next attempt would run the first step again, and could get a result that differs from what the next step has used. So a
-        # step can repeat only while its result is not stored, and no later code has seen that result.
-        if is_stored:  # If the batch was not stored, the turn is lost, and has already ended this wait.
-            self.running.discard(wait.id)
-            self._fill_batch()
-            self._stored(wait, result)
-
-
-class _Outcomes:
-    """Records which outcomes the call has got, for the journal of its message."""
-
-    def __init__(self, replay: Replay) -> None:
-        self._got: list[bytes] = []  # The ids of the outcomes that the call has got since its latest new ask or step.
-        # The ids of the errors that a task has seen since the latest new ask or step. Any thread may append.
-        self._errors: deque[bytes] = deque()
-        self._final = {each.id for each in replay.stored.values() if each.is_final}
-        self._failed: set[bytes] = set()  # The ids of all errors that the call has got.
-        # The ids of the journal's entries whose outcome the call has not got yet.
-        self._missing = {each.id for each in replay.stored.values() if not mark_of(each)}
-        self.freed = 0  # The bytes of stored asks and steps that the cluster frees when the message ends.
-
-    @property
-    def has_final_error(self) -> bool:
-        return not self._failed.isdisjoint(self._final)
-
-    def is_final(self, wait: Wait) -> bool:
-        return wait.id in self._final
-
-    def follows_one_outcome(self, wait: Wait) -> bool:
-        """Return whether a crash may lose the notes that precede a wait.
-
-        It may if they name only one outcome, and no error. If the call has also got all earlier outcomes, only one order is possible.
-        """
-        return len(self._got) == 1 and not self._errors and self._missing <= {wait.id}
-
-    def note_begun(self, wait: Wait) -> None:
-        self._missing.add(wait.id)
-
-    def note_got(self, wait: Wait, outcome: Output, repays_asks: bool) -> None:
-        self._missing.discard(wait.id)
-        self._got.append(wait.id)
-        self.freed += wait.size if repays_asks or not isinstance(wait, Asked) else 0
-        start = wait.start if isinstance(wait, StepResult) else wait
-        if isinstance(start, StepStart):
-            self.freed += size_of(outcome) + len(start.name)
-
-    def note_mark(self, mark_id: bytes) -> None:
-        self._got.append(mark_id)
-
-    def note_error(self, wait: Wait) -> None:
-        self._failed.add(wait.id)
-        self._errors.append(wait.id)
-
-    def note_timeout(self, wait: Wait) -> None:
-        self._errors.append(wait.id)  # A timeout counts like a callee's error, because the call may compensate for either.
-
-    def forget_errors(self, ids: Collection[bytes]) -> None:
-        self._failed.difference_update(ids)
-
-    def take_notes(self, message: Identity | None, is_final: bool) -> list[Got]:
-        # An ask or step that follows an error may compensate for the error, as a refund does for a failed deposit. If a requeue ran that
-        # deposit again, the customer would have both. So such an error becomes final: each later attempt gets the same error. The `Got`
-        # that marks the error as final commits together with the ask or step that follows, so a crash can't separate them.
-        errors = [self._errors.popleft() for _ in range(len(self._errors))] if is_final else []
-        self._final.update(errors)
-        got = self._got
-        self._got = []
-        if message is None:
-            return []
-        notes = [Got(message.topic, message.seq, got, False), Got(message.topic, message.seq, errors, True)]
-        return [each for each in notes if each.ids]
-
-
-class Waits:
-    """The asks and steps of one call. Call `flush` at `wake_at`.
+class Waits(RetriedWaits):
+    """The asks and steps of one attempt. Call `flush` at `wake_at`.
 
     Args:
-        message: None if the call has no stored one.
-        blocks: False if the call is a coroutine, whose other tasks run while one waits.
+        call: Identifies the message.
+        began: When the attempt has begun.
+        blocks: False if the call is a coroutine.
 
     Attributes:
-        has_withheld_step: Whether a stop has kept a step from beginning, which the call could take for a timeout. Then nothing
-            further begins, and the turn abandons the call once its running steps have ended.
-        failure: With `finish`, the hidden error that ends the attempt. Then nothing further begins, and each wait raises `AttemptEnded`
-            once the running steps have ended.
         unstorable: The error of a step that has run, but whose result can't be stored.
-        has_given_up: Whether a held outcome is the call's own timeout or cancellation.
         since: When the call last began to wait.
-        released_at: When it last got some outcomes.
+        released_at: When it last got an outcome.
     """
 
-    def __init__(self, turn: Waiter, now: Callable[[], float], message: Identity | None, replay: Replay, blocks: bool) -> None:
-        self._turn = turn
-        self._now = now
-        self._message = message
-        self._replay = replay
-        self.blocks = blocks
-        self._table = _WaitTable()
-        self._order = ReplayOrder(replay, self._table.is_awaited)
-        self._steps = _Steps(turn, replay, self._committed)
-        self._outcomes = _Outcomes(replay)
-        # The number of asks and steps that the message has begun in all its attempts.
-        self._number = sum(not mark_of(each) for each in replay.stored.values())
-        self.failure: BaseException | None = None
+    def __init__(
+        self, turn: Waiter, around: Surroundings, message: Identity, call: tuple[str, ...], cursor: Cursor, began: float, blocks: bool
+    ) -> None:
+        super().__init__(turn, around, message, cursor, began, blocks)
+        self._names = WaitNames(call, cursor)
+
+        # This heap has the waits whose outcomes have arrived between two attempts, in the order of their arrival.
+        self._arrived: list[tuple[int, int, Tracked]] = []
+        self._patches: dict[str, bool] = {}
+
+        self._activity = 0
+        self._settled_at = -1  # The `_activity` at which the loop has last settled.
+        self._settling: int | None = None  # The `_activity` at the request for `Settled` that is under way.
+        self._progress_at = self._now()  # When the method has last got further in the stored path.
+
+        self._freed = 0  # The bytes that the cluster frees on its disks when the message ends.
+        # This function cancels a coroutine that outlasts its failed attempt, such as one that waits for a queue of its own tasks.
+        self._abort: Callable[[], object] | None = None
+        self._has_departure = bool(cursor.path.departure.expected)  # Whether operators still see an earlier attempt's departure.
+
         self.unstorable: BaseException | None = None
-        self.has_withheld_step = False
-        self.has_given_up = False
         self.since = self.released_at = math.inf
-        self.extended_until = -math.inf  # `_extend_by_reads` lets a replay wait until this time, to make up for time spent reading rows.
-        self._extended: list[Wait] = []  # The waits that the replay was delaying when `extended_until` was last extended.
-        # The class's timeout may leave out so many further seconds of delays. Without a limit, a loop of asks could put it off for ever.
-        self._excusable = ORDER_WAIT * self._number
-        self._excused_until = -math.inf
 
-    @property
-    def open(self) -> Collection[Wait]:
-        return self._table.open
-
-    @property
-    def held(self) -> Collection[Wait]:
-        return self._table.held
+    # -- for the turn -----------------------------------------------------------------------------------------------------------
 
     @property
     def is_asking(self) -> bool:
-        """Whether it waits for something that may take long, and needs no slot."""
-        return self._table.open_asks > 0 or self._table.postponed > 0
-
-    @property
-    def runs_step(self) -> bool:
-        return bool(self._steps.running)
-
-    @property
-    def running_steps(self) -> list[str]:
-        return [name for name, start in self._steps.started.items() if start.entry_id in self._steps.running]
-
-    @property
-    def has_final_error(self) -> bool:
-        """Whether the call has got an error that a requeue would get again."""
-        return self._outcomes.has_final_error
+        """Whether the call waits for something that may take long, and needs no slot."""
+        return bool(self._open_asks or self._in[TrackedPhase.WAITING] or self._in[TrackedPhase.PAUSED]) or self._is_stalled
 
     def needs_callee(self, wait: Beginning) -> bool:
-        """Return whether it is an ask that does more than read its stored outcome."""
-        stored = self._replay.stored.get(wait.id)
-        is_read = wait.phase is WaitPhase.PENDING and stored is not None and stored.size > 0
-        return isinstance(wait, Asked) and not is_read
+        """Return whether it waits outside this process, and has no stored outcome."""
+        phases = TrackedPhase.HELD, TrackedPhase.ASKING, TrackedPhase.WAITING
+        return isinstance(wait, Asked | NodeWaitStart) and self._tracked[wait].phase in phases
 
-    # -- beginning --------------------------------------------------------------------------------------------------------------
+    def is_own_cancel(self, error: BaseException) -> bool:
+        """Return whether an error is this message's own `CallCancelled`."""
+        while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
+            error = error.exceptions[0]
+        return any(each.outcome is error and each.interruption is MarkKind.CANCELLED for each in list(self._tracked.values()))
 
-    def add(self, wait: Beginning, is_closing: bool, is_limited: bool, is_fresh: bool = False) -> None:
-        """Begin an ask or a step, or read its stored outcome.
+    def describe_effects(self) -> str:
+        """Name the asks and steps that may have had an effect."""
+        return listed(describe_wait(each.start) for each in self._tracked.values() if _has_effect(each.start))
 
-        Args:
-            is_fresh: Whether the turn has just stored a step's result, and has nothing else to store.
+    def describe_finished(self) -> str:
+        """Name those that have succeeded."""
+        finished = [each.start for each in self._tracked.values() if isinstance(each.outcome, Output)]
+        return listed(describe_wait(each) for each in finished if _has_effect(each))
+
+    def remark_on(self, error: BaseException) -> str:
+        """Return what an operator should know about the error of the attempt, or ""."""
+        if self._failing is not None:
+            return remark_on_retries(self._failing)
+        is_timeout = self.failure is None and any(isinstance(each, TimeoutError | DeadlineExceeded) for each in causes_of(error))
+        if is_timeout and self._has_timeout:
+            return " (further work has followed a timeout, so each attempt meets that timeout again; catch it, or skip the message)"
+        return ""
+
+    # -- the method asks for a wait ---------------------------------------------------------------------------------------------
+
+    def add(self, start: Beginning, is_limited: bool) -> None:
+        """Take a wait of the method.
 
         Raises:
-            InvalidRequest, PayloadTooLarge: The call has exceeded a limit, or has used a name or an id twice.
+            InvalidRequest, PayloadTooLarge, TooManyWaits: The call has exceeded a limit, or has used a name twice.
         """
-        if self._message is not None:
-            wait.belong_to(self._message)
-        if isinstance(wait, StepStart) and wait.name in self._steps.started:
-            raise InvalidRequest(f"this call already has a step {wait.name!r}; give each step its own name, as in f'charge {{customer}}'")
-        if is_limited and self._table.open_bytes + wait.size > MAX_WAITING_BYTES:
-            raise PayloadTooLarge(f"the asks for which one call waits exceed {MAX_WAITING_BYTES:,} bytes; make fewer at once")
-        is_identified = self._replay.identify(wait)
-        if (is_limited or isinstance(wait, StepStart)) and wait.id not in self._replay.stored:
-            self._count(wait)
-        self._open(wait, WaitPhase.PENDING if is_identified else WaitPhase.UNMATCHED)
-        if is_identified:
-            self._begin(wait, is_closing, is_fresh)
+        self._note_activity()
+        start.belong_to(self._message)
+        wait = Tracked(start, self._names.identify(start))
+        if not self._cursor.knows(wait.id):
+            try:
+                wait.is_over_limit = not self._allowance.admit(start, is_limited)
+            except BaseException:
+                self._names.free(start)
+                raise
+        start.hides_errors = True
+        start.is_open = True
+        start.join(self)
+        self._abort = start.abort
+        self.branches = start.branches
+        self._idling.end()
+        wait.began_at = self._now()
+        if not (self._open or self._due):
+            self.since = wait.began_at
+        self._has_branches |= bool(self._open) or self._released is not None
+        self._tracked[start] = self._open[wait.id] = wait
+        self._in[wait.phase][wait] = None
+        self._allowance.open_bytes += start.size
+        if isinstance(start, Asked):
+            self._open_asks[start.entry_id] += 1
+            self._is_noted &= start.timeout is None
+        if self._cursor.knows(wait.id):
+            self._replay(wait)
         self._advance()
 
-    def _count(self, wait: Beginning) -> None:
-        if self._number >= MAX_ASKS:
-            raise InvalidRequest(
-                f"one call has {MAX_ASKS:,} asks and steps, which is the limit; divide the work among messages, or use tell"
-            )
-        if isinstance(wait, StepStart) and self._steps.result_bytes >= MAX_RESULT_BYTES:
-            text = f"the steps of this call have returned {self._steps.result_bytes:,} bytes, and the limit is {MAX_RESULT_BYTES:,}"
-            raise unstorable(PayloadTooLarge(f"{text}; return less, or divide the work among messages"))
-        self._number += 1
+    def _replay(self, wait: Tracked) -> None:
+        """Let a wait that an earlier attempt began end as it did then."""
+        cursor = self._cursor
+        cursor.note_asked(wait.id)
+        self._allowance.note_replayed()
+        self._progress_at = self._now()
+        if (tries := cursor.path.tries.get(wait.id)) is not None:
+            wait.failures = tries.failures
+            wait.last_error = tries.error
+        start = wait.start
+        if wait.id in cursor.left:
+            wait.has_left = True
+            if isinstance(start, Asked) and start.timeout is not None:
+                wait.owes_timeout = start.late()
+                wait.timeout_at = min(cursor.left[wait.id], self._now() + start.timeout)
+        if isinstance(start, NodeWaitStart):
+            start.was_used = cursor.has_used(wait.id)
+        # The earlier rules didn't store whether such an ask has timed out, or when a coroutine has cancelled it. So both may happen again.
+        if isinstance(start, Asked) and cursor.is_unanswered(wait.id) and (start.timeout is None or not self.blocks):
+            cursor.forget_end(wait.id, start.timeout)
+        failure = cursor.failure_of(wait.id)
+        entry = cursor.entries.get(start.entry_id)
+        if failure is MarkKind.INTERRUPTED and cursor.has_end(wait.id):
+            self._move(wait, TrackedPhase.PARKED)
+            # The method's timer must expire again. If the class's `timeout` counted that, no attempt might have time for the undo.
+            if (seconds := min(cursor.time_to_end(wait.id), self._around.timeout)) and start.on_postponed is not None:
+                start.on_postponed(seconds)
+        elif failure not in (None, MarkKind.INTERRUPTED):
+            self._read_stored(wait, failure_id(wait.id))
+        elif isinstance(start, Asked) and cursor.is_unanswered(wait.id):
+            self._set_ready(wait, start.late())
+        elif entry is not None and entry.size:
+            self._read_stored(wait)
 
-    def _open(self, wait: Wait, phase: WaitPhase) -> None:
-        now = self._now()
-        self._order.note_progress(now)
-        if not self.open and not self.held:
-            self.since = now
-        wait.join(self)
-        self._table.move(wait, phase)
+    def _read_stored(self, wait: Tracked, mark_id: bytes = b"") -> None:
+        entry_id = mark_id or wait.start.entry_id
+        if not self._cursor.has_end(wait.id):
+            heapq.heappush(self._arrived, (self._cursor.entries[entry_id].order, len(self._tracked), wait))
+        outcome = self._cursor.path.outcomes.get(entry_id)
+        if outcome is not None and outcome.kind != "error":
+            self._set_ready(wait, outcome)
+        elif outcome is not None and mark_id:
+            self._take_failure(wait, outcome)
+        else:  # The error of a callee is read anew, since another ask of this attempt may have run that callee again.
+            self._turn.read_outcome(self._new_request(wait, TrackedPhase.READING, mark_id))
 
-    def _begin(self, wait: Beginning, is_closing: bool = False, is_fresh: bool = False) -> None:
-        self._outcomes.note_begun(wait)
-        self._order.note_begun(wait, self._now())
-        if isinstance(wait, StepStart):
-            self._steps.started[wait.name] = wait
-        if self.failure is None:
-            self._start(wait, is_closing, is_fresh)
+    def patched(self, name: str, is_retired: bool) -> bool:
+        """Return whether the message takes the new side of a change."""
+        self._note_activity()
+        if name not in self._patches:
+            wait_id = self._names.of_patch(name)
+            if self._cursor.knows(wait_id):
+                self._cursor.note_asked(wait_id)
+                self._progress_at = self._now()
+            elif self._cursor.is_at_end and not is_retired:
+                self._recorder.note(PathEvent(EventKind.PATCH, wait_id, label=name))
+            # An earlier attempt that got further has passed this place without the patch. The path only grows, so that answer stays.
+            self._patches[name] = self._cursor.knows(wait_id) or self._cursor.is_at_end
+        self._advance()
+        return is_retired or self._patches[name]
 
-    def _start(self, wait: Beginning, is_closing: bool, is_fresh: bool) -> None:
-        # This check keeps a finished step from repeating. If the journal has an outcome under the wait's id, the wait reads that outcome,
-        # and joins no batch. The wait never gets `RUN`, and `StepRun` calls the function only after `RUN`. An entry without an outcome
-        # begins again: a step may have been cut off anywhere, and the cluster recognizes a repeated ask by its id.
-        if (stored := self._replay.stored.get(wait.id)) is not None and stored.size:
-            self._turn.read_outcome(wait)
-            return
-        # No step begins in a closing turn. The end of the grace period could cut the step off, and it would run twice.
-        if isinstance(wait, StepStart) and is_closing:
-            self.has_withheld_step = True
-        if not self.has_withheld_step:
-            self._send(wait, is_fresh)
+    # -- deciding what happens next ---------------------------------------------------------------------------------------------
 
-    def _send(self, wait: Beginning, is_fresh: bool) -> None:
-        follows_result = is_fresh and len(self.open) == 1 and self._outcomes.follows_one_outcome(wait)
-        self.note_order(is_final=True)
-        batch = self._turn.batch()
-        batch.size += wait.size
-        if isinstance(wait, StepStart):
-            self._steps.running.add(wait.id)
-            batch.size += len(wait.name)
-        if isinstance(wait, StepStart) and follows_result:
-            # The step may run at once. The commit of the previous step's result has shown that this process has the turn, and nothing else
-            # must be stored first.
-            batch.notes().started.append(wait.step)
-            batch.can_wait = True
-            wait.answer(RUN)
+    def _note_activity(self) -> None:
+        """Note an act of the method. An outcome that has caused it comes first."""
+        self._activity += 1
+        self._note_woken()
+
+    def _is_settled(self, wait: Tracked) -> bool:
+        """Return whether the method has reacted to all so far. If not, find out when."""
+        if self._released is not None:
+            return False
+        if wait.start.settle is None or not self._has_branches or self._settled_at == self._activity:
+            return True
+        if self._settling is None:
+            self._settling = self._activity
+            wait.start.settle()
+        return False
+
+    def _advance(self) -> None:
+        self._note_woken()
+        if self._cursor.is_done and not self._is_ending:
+            self._begin_held()
+            self._land_cancel()
+        if not self._is_ending:
+            self._release_next()
+            self._check_ending(self._now())
+        if self.only_waits:
+            self._idling.begin(has_asks=bool(self._in[TrackedPhase.ASKING]))
         else:
-            batch.begun.append(wait)
+            self._idling.end()
+        if (self.failure is not None or self._has_method_ended) and not self._running:  # A task group would cancel a running step.
+            self._end_all(AttemptEnded(_METHOD_HAS_ENDED if self.failure is None else str(self.failure)))
+            if self._abort is not None:
+                self._abort()
+                self._abort = None
+
+    def _begin_held(self) -> None:
+        if self._has_departure:
+            self._has_departure = False
+            self._store(departure=Departure(self._cursor.path.departure.number))
+        held = self._in[TrackedPhase.HELD]
+        if not held or not self._is_settled(next(iter(held))):
+            return
+        if self._turn.is_closing:  # The end of the grace period could cut the work off, or the stop could look like the method's own.
+            self.has_withheld_step = True
+            return
+        waits = list(held)
+        if new := [each for each in waits if each.error is None and self._cursor.is_new(each.id)]:
+            for wait in new:
+                self._recorder.note(wait.beginning)
+                if isinstance(wait.start, NodeWaitStart) and wait.start.problem:
+                    self._turn.note_dropped(f"a value of the signal {wait.start.name!r} that doesn't fit its type: {wait.start.problem}")
+            self._bind()
+            self._unused = None
+            self._turn.note_begun()
+        began = self._cursor.began
+        for wait in waits:
+            if isinstance(wait.start, NodeWaitStart):  # A wait that takes over after a dropped value counts from the first beginning.
+                began.setdefault(wait.id, began.get(wait.start.wanted.dropped, self._now()))
+            if (seconds := wait.start.give_up_after) is not None and wait not in self._limited:
+                self._limit(wait, seconds)
+            self._try(wait)
+
+    def _release_next(self) -> None:
+        """Choose the outcome that the method gets next, if one is due."""
+        event = self._cursor.next
+        wait: Tracked | None
+        if self._cursor.unanswered and (expired := [each for each in self._in[TrackedPhase.READY] if self._has_expired_again(each)]):
+            wait = expired[0]
+        elif event is None:
+            while self._arrived and self._arrived[0][2].phase not in (TrackedPhase.READING, TrackedPhase.READY):
+                heapq.heappop(self._arrived)
+            wait = self._arrived[0][2] if self._arrived else next(iter(self._in[TrackedPhase.READY]), None)
+        else:
+            wait = self._open.get(event.wait) if event.kind is EventKind.ENDED else None
+        if wait is None or wait.phase is not TrackedPhase.READY:
+            return
+        seconds = wait.began_at + self._cursor.duration_of(wait.id) - self._now()
+        if seconds > 0 and not wait.was_paced and wait.start.on_postponed is not None:
+            self._move(wait, TrackedPhase.PACED)
+            wait.was_paced = True
+            wait.start.on_postponed(seconds)  # The timer runs beside the method's own, and the class's `timeout` leaves it out.
+        elif self._is_settled(wait):
+            assert wait.outcome is not None
+            wait.lasted = 0.0 if self.blocks else max(0.0, self._now() - wait.began_at)
+            self._move(wait, TrackedPhase.RELEASED)
+            self._released = wait
+            self._due[wait] = wait.outcome
+
+    def _has_expired_again(self, wait: Tracked) -> bool:
+        return wait.id in self._cursor.unanswered and wait.failure is not None
+
+    def release(self) -> None:
+        """Let the call continue with what is due."""
+        self.released_at = self._now()
+        while self._due:
+            wait = next(iter(self._due))
+            outcome = self._due.pop(wait)
+            resolve_wait(wait, outcome)
+            if wait is self._released and wait.start.blocks:
+                wait.has_woken = True
+                self._advance()
+
+    def has_woken(self, awaited: Wait) -> None:
+        """Note that a task continues. Its event loop calls this without the turn's lock."""
+        start = beginning_of(awaited)
+        if awaited.outcome is not RUN and start.report is not None:
+            self._tracked[start].has_woken = True
+            if self._has_branches:  # Otherwise no wait depends on this one, and the method's next act notices it.
+                start.report(Woken())
+
+    def _freed_by(self, wait: Tracked) -> int:
+        """Return the bytes that a wait counts as freed on a full disk."""
+        start, outcome = wait.start, wait.outcome
+        if start.is_ask:
+            return start.size if self._turn.repays_asks else 0
+        if not isinstance(outcome, Output):
+            return start.size
+        # The cluster adds the headers of a node wait's outcome, so no call has paid for them.
+        return start.size + size_of(outcome._replace(headers=None) if isinstance(start, NodeWaitStart) else outcome)
+
+    def _note_woken(self) -> None:
+        """Record an outcome once the method has it. A cancellation could come first."""
+        wait = self._released
+        if wait is None or not wait.has_woken:
+            return
+        self._activity += 1
+        self._released = None
+        self._allowance.has_met_limit |= wait.interruption is MarkKind.EXHAUSTED
+        if self._cursor.has_end(wait.id):
+            self._note_replayed(wait)
+        elif not self._has_expired_again(wait):  # The path already has the work that has followed such a timeout.
+            self._unused = wait
+            self._freed += self._freed_by(wait)  # A replayed wait counts nothing, or each return of a call would earn its whole journal.
+            is_refused = wait.start.is_ask and isinstance(wait.outcome, BaseException) and wait.failure is None
+            mark = wait.failure and self._mark(wait, *wait.failure)
+            self._recorder.note_end(wait.id, mark, wait.start.entry_id if is_refused else b"", wait.lasted)
+            if is_refused and isinstance(wait.outcome, BaseException) and is_refusal(wait.outcome):
+                self._recorder.keep_refusal(wait.start.entry_id)
+        self._close(wait)
+
+    def _note_replayed(self, wait: Tracked) -> None:
+        self._cursor.note_ended(wait.id)
+        self._progress_at = self._now()
+
+    def _close(self, wait: Tracked) -> None:
+        self._move(wait, TrackedPhase.ENDED)
+        self._limited.pop(wait, None)
+        if wait.error is not None and not self._in[TrackedPhase.PAUSED]:
+            self.failing_since = math.inf
+        if not isinstance(wait.outcome, Output) or isinstance(wait.start, Guard | NodeWaitStart):
+            self._names.free(wait.start)
+
+    # -- the method stops a wait ------------------------------------------------------------------------------------------------
+
+    def report(self, start: Beginning, event: WaitEvent) -> None:
+        """Take what has happened to a wait inside the call."""
+        wait = self._tracked[start]
+        match event:
+            case StepFailed():
+                self._fail_step(wait, event)
+            case Cancelled():
+                self._note_activity()
+                self._stop(wait, event.error)
+            case Interruptible() if wait.phase is TrackedPhase.RUNNING:
+                wait.interrupt = event.interrupt
+                self._review(wait)
+            case Uncancelled() if wait.phase is TrackedPhase.PACED:
+                self._move(wait, TrackedPhase.READY)
+            case Settled() if self._settling is not None:
+                self._settled_at = self._settling
+                self._settling = None
+            # An adopted path also has the steps whose errors were never stored, so even a known wait may have left it.
+            case Overtime() if self._is_stalled and (self._cursor.is_adopted or not all(map(self._cursor.knows, self._open))):
+                self._depart()  # The class's timeout may be shorter than the limit of a stall, and must not hide the cause.
+            case Overtime():
+                self.fail(overtime(self._around.timeout))
+            case MethodEnded():
+                self._has_method_ended = True
+            case SignalUsed():
+                self._note_woken()
+                self._recorder.note_used(wait.id, start.name)
+            case Inspected():
+                self._idling.take_work(event.period, event.work)
+        self._advance()
+
+    def _stop(self, wait: Tracked, error: BaseException) -> None:
+        """End a wait whose task has been cancelled, even if its outcome is on its way."""
+        if wait.phase is TrackedPhase.ENDED:
+            return
+        has_begun = wait.phase is not TrackedPhase.HELD or wait.error is not None or self._cursor.knows(wait.id)
+        # If an earlier attempt got an outcome here, its event stays pending, so the cursor lets nothing further through.
+        if wait.phase is TrackedPhase.PARKED:
+            self._note_replayed(wait)
+        elif has_begun and not self._cursor.has_end(wait.id):
+            is_timed = isinstance(wait.start, NodeWaitStart) and wait.start.is_timed  # Stopping such a wait is no failure.
+            self._recorder.note_end(wait.id, self._mark(wait, MarkKind.INTERRUPTED, None if is_timed else Output("error", "", b"")))
+        if wait is self._released:
+            self._released = None
+        if wait is self._cancelling:
+            self._cancelling = None
+        self._due.pop(wait, None)
+        wait.outcome = error
+        self._close(wait)
+        self._withdraw(wait)
+        resolve_wait(wait, error)
+
+    def give_up(self, start: Beginning, error: BaseException) -> None:
+        """Take the timeout of an ask, or an error that has arisen beside a wait."""
+        if (wait := self._tracked.get(start)) is None:
+            return
+        self._note_woken()
+        # Once a wait has ended, only the decoding of its result can still fail. The late error of a stopped thread concerns nobody.
+        is_undecodable = isinstance(wait.outcome, Output) and isinstance(error, Exception)
+        if isinstance(error, DeadlineExceeded) and wait.id in self._cursor.unanswered:
+            if wait.id in self._open:
+                self._time_out(wait, error)
+        elif start.is_ask and isinstance(error, DeadlineExceeded):
+            # A slow replay must not replace a stored outcome, or take the time of an ask that has not left yet.
+            wait.owes_timeout = error
+            wait.timeout_at = self._now() if wait.phase in UNDER_WAY else math.inf
+            self._review(wait)
+        elif wait.phase is not TrackedPhase.ENDED or is_undecodable:
+            # An outcome can't be stored or decoded, or a function has raised `SystemExit`. The method must not act on that.
+            self.unstorable = error if is_unstorable(error) else self.unstorable
+            self.fail(error)
+            self._close(wait)
+        self._advance()
+
+    # -- time, and the end of the attempt ---------------------------------------------------------------------------------------
+
+    @property
+    def _is_stalled(self) -> bool:
+        """Whether some waits are held up by an event that only the method can cause."""
+        event = self._cursor.next
+        if event is None or not self._open or self._released is not None:
+            return False
+        wait = self._open.get(event.wait) if event.kind is EventKind.ENDED else None
+        return wait is None or wait.phase not in (TrackedPhase.READING, TrackedPhase.READY, TrackedPhase.PACED)
+
+    @property
+    def depart_at(self) -> float:
+        if not self._is_stalled:
+            return math.inf
+        # A plain method without threads has no other branch that could still ask for the event.
+        return -math.inf if self.blocks and not self._has_branches else max(self._progress_at, self.since) + self._cursor.patience
+
+    def _check_ending(self, now: float) -> None:
+        if now >= self.depart_at:
+            self._depart()
+        elif now >= self._leave_at:
+            self._store_left()
+            self.leave()
+
+    def _depart(self) -> None:
+        waits = list(self._open.values())
+        new = [each for each in waits if not self._cursor.knows(each.id)]
+        if self.failure is None:
+            self.failure = self._cursor.depart([each.beginning for each in new or waits])
+
+    @property
+    def wake_at(self) -> float:
+        if self._is_ending:  # Only a coroutine that hangs in a step is still interrupted.
+            return self.give_up_at
+        return min(self.give_up_at, self._alarms.first, self.depart_at, self._leave_at, self._idling.check_at)
+
+    def flush(self) -> None:
+        """Do what has become due."""
+        now = self._now()
+        for wait in [*self._deadlines.take_due(now), *self._alarms.take_due(now)]:
+            self._review(wait)
+        self._advance()
+        if now >= self._idling.check_at:
+            self._idling.check()
+        self._turn.follow_waits()
 
     def withhold_steps(self) -> None:
         """Begin nothing further. See `has_withheld_step`."""
         self.has_withheld_step = True
-        self._advance()
         self._turn.follow_waits()
 
-    def note_order(self, is_final: bool) -> None:
-        """Store the order of the latest outcomes. `is_final`: an ask or a step follows."""
-        if notes := self._outcomes.take_notes(self._message, is_final):
-            self._turn.batch().notes().got += notes
-
-    # -- the end of a step ------------------------------------------------------------------------------------------------------
-
-    def has_step(self, start: StepStart) -> bool:
-        return self._steps.started.get(start.name) is start
-
-    def end_step(self, wait: StepResult, result: Output | None) -> None:
-        """Store the result of a step. None: it has failed, and `wait` stays unused."""
-        if result is None:
-            self._steps.forget(wait.start)
-            self._end_attempt()
-        else:
-            self._open(wait, WaitPhase.PENDING)
-            self._steps.store(wait, result)
-
-    def _committed(self, wait: Wait, outcome: Output) -> None:
-        self.answered(wait, outcome)
-
-    # -- outcomes ---------------------------------------------------------------------------------------------------------------
-
-    def answered(self, wait: Wait, outcome: Output) -> None:
-        """Take the cluster's outcome of a wait."""
-        self._order.note_progress(self._now())
-        if wait.is_open and (seen := self._screened(wait, outcome)) is not None:
-            wait.outcome = seen
-            if self.blocks or outcome is RUN or self._order.is_overdue(wait):
-                self._hold(wait)
-            else:
-                self._table.move(wait, WaitPhase.EARLY)
-                self._order.keep(wait)
-        self._advance()
-        self._turn.follow_waits()
-
-    def _screened(self, wait: Wait, outcome: Output) -> Output | BaseException | None:
-        """Return what the call gets for an outcome. None: it gets nothing for now."""
-        return outcome
-
-    def _end_attempt(self) -> None:
-        """After a `failure`, end all waits unless a step runs."""
-        # The waits stay open while a step runs. Otherwise a task group would cancel that step, and it would run twice.
-        if self.failure is None or self.runs_step:
-            return
-        self._order.clear()
-        for wait in tuple(self.open):
-            wait.outcome = AttemptEnded(str(self.failure))
-            self._hold(wait)
-
-    def give_up(self, wait: Beginning, error: BaseException) -> None:
-        """End a wait with the caller's own error, unless its outcome has come."""
-        if isinstance(wait, StepStart) and is_unstorable(error):
-            self.unstorable = error
-        for early in self._order.take(wait.id):
-            self._hold(early)
-        if wait.is_open:
+    def _end_all(self, error: BaseException) -> None:
+        # An error would end the task of a wait, and `asyncio.wait` would return as if the signal had come. So all tasks are cancelled first.
+        if self.branches is not None and self._open and (self._is_leaving or self._in[TrackedPhase.WAITING]):
+            self.branches.cancel()
+        for wait in [*self._open.values(), *self._due]:
+            self._move(wait, TrackedPhase.ENDED)
+            self._names.free(wait.start)
             wait.outcome = error
-            self._hold(wait)
-            if isinstance(wait, Asked) and wait.id and not wait.mark_id and not self._table.is_awaited(wait.id):
-                # The cluster must learn that the call has stopped waiting, or it could report a deadlock that doesn't exist.
-                self._turn.batch().withdrawn.append(wait.id)
-                self._outcomes.note_timeout(wait)
-        self.has_given_up |= wait.phase is WaitPhase.HELD
-        self._advance()
-
-    def _advance(self) -> None:
-        """Hold the outcomes that are due, and begin the asks that now get an id."""
-        for wait in self._order.take_due():
-            self._hold(wait)
-        unmatched = self._table.unmatched
-        while unmatched and self._replay.identify(asked := next(iter(unmatched))):
-            self._match(asked)
-        # A blocking call has no other task that could still make the stored asks, so an ask without a match fails at once.
-        if unmatched and self.blocks:
-            self._refuse_unmatched()
-        while self._extended and self._extended[-1].phase not in _DELAYED:
-            self._extended.pop()
-        # The extension ends with the waits that it was for. A later wait must not inherit the extra delay, or its timeout could expire.
-        if not self._extended:
-            self.extended_until = -math.inf
-        if (delayed := self._order.behind_missing or next(iter(unmatched), None)) is not None:
-            self._excuse(beginning_of(delayed))
-        self._end_attempt()
-
-    def _excuse(self, delayed: Beginning) -> None:
-        """Keep the time for which the replay delays a wait out of the class's timeout."""
-        now = self._now()
-        since = max(self._excused_until, now)
-        until = min(self._order_limit(), now + ORDER_WAIT, since + self._excusable)
-        if delayed.on_held_back is not None and until > since:
-            self._excusable -= until - since
-            self._excused_until = until
-            delayed.on_held_back(until - now)
-
-    def _match(self, asked: Asked) -> None:
-        self._table.move(asked, WaitPhase.PENDING)
-        self._begin(asked)
-
-    def _refuse_unmatched(self) -> None:
-        for asked in tuple(self._table.unmatched):
-            if self._replay.identify(asked):
-                self._match(asked)
-            elif (seen := self._screened(asked, Output("error", CHANGED, b""))) is not None:
-                asked.outcome = seen
-                self._hold(asked)
-
-    def _hold(self, wait: Wait) -> None:
-        self._close(wait, WaitPhase.HELD)
-
-    def _close(self, wait: Wait, phase: WaitPhase) -> None:
-        # The call continues without its unanswered stored asks, so the cluster must not count them when it looks for deadlocks.
-        if wait.phase is WaitPhase.UNMATCHED:
-            self._turn.batch().withdrawn += self._replay.take_unanswered()
-        self._table.move(wait, phase)
-        if self._message is None:  # A call without a stored message never runs again, so the cluster can drop the answer.
-            self._turn.batch().withdrawn.append(wait.id)
-
-    @property
-    def wake_at(self) -> float:
-        return self._order_limit()
-
-    def _order_limit(self) -> float:
-        limit = self._order.wake_at(has_unmatched=bool(self._table.unmatched), has_postponed=self._table.postponed > 0)
-        return max(limit, self.extended_until)
-
-    def _take_read_time(self, wait: Wait) -> float:
-        return wait.take_read_time()
-
-    def _extend_by_reads(self) -> bool:
-        """Extend the replay's wait by the time of row reads. Return whether it lasts."""
-        delayed = [wait for wait in self.open if wait.phase in _DELAYED]
-        seconds = max(map(self._take_read_time, delayed), default=0.0)
-        if seconds > 0:
-            self._extended = delayed
-            self.extended_until = min(self._order_limit(), self._now()) + min(seconds, ORDER_WAIT)
-        return self.extended_until > self._now()
-
-    def flush(self) -> None:
-        """Stop waiting for stored asks that the call doesn't make."""
-        if self._extend_by_reads():
-            self._turn.follow_waits()
-            return
-        is_reading = any(wait.gate is not None and wait.gate.is_busy for wait in self.open)
-        if self.held or self._order.is_next_under_way or is_reading:
-            # The replay keeps waiting for the stored asks, since the delay is not the call's fault. The call lacks permission to resume, or
-            # the event loop or the node is slow.
-            pass
-        elif self._order.has_early:
-            self._order.skip_missing()
-        else:
-            self._refuse_unmatched()
-        self._order.note_outcome(self._now())
-        self._advance()
-        self._turn.follow_waits()
-
-    def release(self) -> None:
-        """Let the call continue with the held outcomes."""
-        held = tuple(self.held)
-        for wait in held:
-            self._table.move(wait, WaitPhase.ENDED)
-        self.has_given_up = False
-        self.released_at = self._now()
-        self._order.note_progress(self.released_at)
-        for wait in held:
-            if (outcome := _stored_outcome(wait)) is not None:
-                self._outcomes.note_got(wait, outcome, self._turn.repays_asks)
-                self._order.note_outcome(self.released_at)
-                if self.blocks:
-                    self._note_seen(wait, outcome)
-                else:
-                    self._order.note_got(wait)
-                    self._order.note_waking(wait)
-            assert wait.outcome is not None
-            wait.resolve(wait.outcome)
-
-    def has_woken(self, wait: Wait) -> None:
-        """Note that a task has woken. The ask of an earlier one doesn't follow its error."""
-        if not self.blocks and (outcome := _stored_outcome(wait)) is not None:
-            self._note_seen(wait, outcome)
-
-    def _note_seen(self, wait: Wait, outcome: Output) -> None:
-        self._order.note_outcome(self._now())
-        if outcome.kind == "error" and not wait.mark_id:
-            self._outcomes.note_error(wait)
+            resolve_wait(wait, error)
+        self._due.clear()
 
     def end(self, error: BaseException) -> None:
         """Fail the open waits. The cluster keeps the asks for the next attempt."""
-        self._order.clear()
-        self._steps.drop_unsent()
-        for wait in tuple(self.open):
-            self._close(wait, WaitPhase.ENDED)
-            wait.outcome = error
-            wait.resolve(error)
-        if isinstance(error, Abandoned):  # An abandoned call must not continue, even where an answer has already arrived.
-            for wait in self.held:
-                wait.outcome = error
-        self.release()
-        self._turn.batch().growth -= self._outcomes.freed
+        self._note_woken()
+        self._has_method_ended = True
+        self._recorder.drop_results()
+        self._end_all(error)
+        self._idling.end()
+        self._turn.batch().growth -= self._freed
+
+    # -- for the test helpers, whose clock stands still -------------------------------------------------------------------------
+
+    def end_pause(self, wait: Tracked) -> None:
+        wait.retry_at = self._now()
+        self._review(wait)
+        self.flush()
 
 
-def _stored_outcome(wait: Wait) -> Output | None:
-    """Return the outcome of a wait if the cluster has it, and None if it arose here."""
-    outcome = wait.outcome
-    return outcome if isinstance(outcome, Output) and outcome is not RUN and wait.id else None
+def _has_effect(start: Beginning) -> bool:
+    return not (isinstance(start, Guard) or (isinstance(start, NodeWaitStart) and start.is_timed))

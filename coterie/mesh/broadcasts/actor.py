@@ -20,7 +20,6 @@ from coterie.mesh.broadcasts.messages import (
     LiveRequest,
     SendToOne,
     StopListening,
-    too_old,
 )
 from coterie.mesh.broadcasts.routing import LISTENER, TICK, Outlet, Router, Source, Stream
 from coterie.mesh.streams import Mesh, Send
@@ -60,7 +59,6 @@ class LiveActor(Actor[LiveActorMessage]):
         super().__init__(node, on_crash)
         self._mesh = mesh
         self.router = Router(self._open)
-        self._old: list[str] = []  # live members that know no broadcasts
         self._tick_at: float | None = None
         mesh.serve(METHOD, self._accept)
 
@@ -83,15 +81,12 @@ class LiveActor(Actor[LiveActorMessage]):
         elif isinstance(message, _FromOutlet):
             router.from_outlet(*message, now)
         elif isinstance(message, Topology):
-            self._old = sorted(message.without_cache & message.live)
             router.leader = message.leader_id
-            others = {self.node} | message.without_cache | message.foreign
+            others = {self.node} | message.foreign
             router.set_members(message.raft_addr.keys() - others, message.servers - others, now)
         elif isinstance(message, Listen):
             if message.receiver is None:
                 raise InvalidRequest("Listen needs a receiver; use Cluster.listen")
-            if not message.again:
-                self._check()
             router.listen(message.receiver, message.names, self._answer(), now)
             return LATER
         elif isinstance(message, GetBroadcasts):
@@ -114,9 +109,7 @@ class LiveActor(Actor[LiveActorMessage]):
     def _answer(self) -> Callable[..., None]:
         return (self.reply_to or LightFuture()).set
 
-    def _check(self, data: bytes = b"") -> None:
-        if self._old:
-            raise too_old(*self._old)
+    def _check(self, data: bytes) -> None:
         if len(data) > MAX_DATA:
             raise PayloadTooLarge(f"the message has {len(data)} bytes, and the limit is {MAX_DATA}; send a key instead of the data")
 

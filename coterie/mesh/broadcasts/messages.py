@@ -7,7 +7,7 @@ from typing import Final, Protocol, TypeVar
 
 import attrs
 
-from coterie.actors.errors import CoterieError, VersionMismatch
+from coterie.actors.errors import CoterieError
 from coterie.actors.messages import Request
 
 T = TypeVar("T")
@@ -132,12 +132,6 @@ class LiveDropped(Request[None]):
     """Report messages that a process has dropped, for the node's metrics."""
 
     count: int
-
-
-def too_old(*nodes: str) -> VersionMismatch:
-    """Return the error for nodes that know no broadcasts."""
-    names = ", ".join("the node that this client uses" if node == "client" else node for node in nodes)
-    return VersionMismatch(f"some nodes run a version without broadcasts; upgrade {names}")
 
 
 LiveRequest = Broadcast | SendToOne | DiscardKept | Listen | StopListening | LiveDropped

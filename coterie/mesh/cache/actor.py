@@ -22,6 +22,7 @@ from coterie.mesh.cache.core import HANDOVER, REQUESTS, TICK, Answer, CacheCore,
 from coterie.mesh.cache.messages import MAX_REQUEST, CacheChange, CacheRead
 from coterie.mesh.cache.mirror import Mirror
 from coterie.mesh.streams import Mesh, Send
+from coterie.proto.formats import OLDEST_PEER
 from coterie.transport.direct_stream import DirectStream
 from coterie.transport.raft_server import StreamSession
 
@@ -201,7 +202,7 @@ class CacheActor(Actor[CacheMessage]):
 
     def _leadership_changes(self, message: Topology | Offered | AwaitHandover | AwaitTakeover, now: float) -> None:
         if isinstance(message, Topology):
-            old = message.without_cache | (message.foreign & message.servers)  # a voter of go-cluster keeps no lease
+            old = message.lacking(OLDEST_PEER) | (message.foreign & message.servers)  # a voter of go-cluster keeps no lease
             self._view = View(message.term, message.leader_id, message.leads, tuple(sorted(old)), message.full_disks)
             self._core.set_view(self._view, now)
         elif isinstance(message, Offered):

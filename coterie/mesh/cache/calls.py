@@ -25,7 +25,7 @@ from coterie.actors.errors import (
 )
 from coterie.actors.runtime.outage import Outage
 from coterie.mesh.cache import messages as wire
-from coterie.mesh.cache.commands import UNKNOWN_TO_0_5_0, Command, operation_of
+from coterie.mesh.cache.commands import Command, operation_of
 from coterie.mesh.cache.messages import (
     BUSY,
     DONE,
@@ -52,8 +52,6 @@ FASTER: Final = 1.25  # and at most at this multiple
 
 NEVER_FORMED: Final = "a new cluster waits for three replicas; on one host, set COTERIE_HOSTS=localhost or bootstrap_expect=1"
 NODE_DOWN: Final = "the node does not answer, so changes fail at once until it is back"
-OLD_LEADER: Final = "the leader runs a version before 0.5.0, whose cache has no ttl, scans or raw commands; upgrade all nodes"
-OLD_COMMANDS: Final = "nothing was done, because the leader runs 0.5.0, whose cache lacks a command of this call; upgrade all nodes"
 
 _ASSIGNING: Final = (wire.PUT, wire.ADD, wire.EXECUTE)
 _REFUSED: Final = -1  # the link has refused the attempt, and would refuse the next one
@@ -140,7 +138,7 @@ class Caller:
         began = now = self._clock()
         end = began + timeout
         while True:
-            outcome, value = _for_kind(operation, *self._outcome((yield CacheRead(data, end - now)), began))
+            outcome, value = self._outcome((yield CacheRead(data, end - now)), began)
             if outcome == DONE:
                 return value
             if outcome in (INVALID, OLD_NODES, _REFUSED) or self._outage.has_lasted(timeout):
@@ -159,7 +157,7 @@ class Caller:
         began = now
         end = now + min(given or READ_TIMEOUT, self._longest_read(now))
         while now < end:
-            outcome, value = _for_kind(operation, *self._outcome((yield CacheRead(data, end - now)), began))
+            outcome, value = self._outcome((yield CacheRead(data, end - now)), began)
             if outcome == DONE:
                 return value
             if outcome in (INVALID, OLD_NODES, _REFUSED):
@@ -201,7 +199,7 @@ class Caller:
                 if doubted and (doubted ^ fence.epoch) >> wire.HANDOVER_BITS and operation.kind in _ASSIGNING:
                     # Others may have read this value and replaced it, which this leader can't know. So let it expire at once.
                     operation = operation._replace(ttl=0.0)
-                outcome, value = _for_kind(operation, *self._outcome((yield CacheChange(pack((operation, fence)), end - now)), began))
+                outcome, value = self._outcome((yield CacheChange(pack((operation, fence)), end - now)), began)
                 if outcome == DONE:
                     under_way = False
                     return value
@@ -285,15 +283,6 @@ class Caller:
         else:
             self._outage.answered(now)
         return outcome, value
-
-
-def _for_kind(operation: Operation, outcome: int, value: Any) -> tuple[int, Any]:
-    """Recognize the answer of a leader that doesn't know this kind of operation."""
-    if outcome == INVALID and operation.kind >= wire.QUERY and value.startswith(wire.UNKNOWN_KIND):
-        return OLD_NODES, OLD_LEADER
-    if outcome == INVALID and value.startswith(UNKNOWN_TO_0_5_0):
-        return OLD_NODES, OLD_COMMANDS
-    return outcome, value
 
 
 def _error(outcome: int, value: object, operation: Operation) -> Exception:

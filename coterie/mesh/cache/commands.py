@@ -23,7 +23,6 @@ MAX_COMMANDS: Final = 10_000
 MAX_ARGUMENTS: Final = 100_000
 MAX_COPIED: Final = 256 << 20  # bytes. Each APPEND copies its whole value
 
-UNKNOWN_TO_0_5_0: Final = "pipeline: has an invalid command, or too many"  # begins its refusal of a later command
 
 _INTEGER: Final = re.compile(rb"0|-?[1-9]\d{0,18}")
 _FLOAT: Final = re.compile(rb"[-+]?(\d{1,400}(\.\d{0,400})?|\.\d{1,400})([eE][-+]?\d{1,3})?")
@@ -249,7 +248,7 @@ class Execution:
         return True
 
     def store(self, command: Command) -> bytes | bool | None:
-        """SET under another name, because 0.5.0 would misread GET and KEEPTTL."""
+        """Run SET with the options GET and KEEPTTL."""
         if b"GET" not in command.arguments[1:]:
             return self.assign(command)
         old = self.get(command)
@@ -413,7 +412,6 @@ _RULES: Final = {
     "HSET": _Rule(Execution.assign_fields, range(2, wire.MAX_VALUE, 2), changes=True),
     "HDEL": _Rule(Execution.delete_fields, range(1, wire.MAX_VALUE), changes=True),
     "HINCRBYFLOAT": _Rule(Execution.increment_field_by_float, [2], changes=True),
-    # Since 0.6.0:
     "TYPE": _Rule(Execution.kind, [0], changes=False),
     "RENAME": _Rule(Execution.rename, [1], changes=True, further_keys=slice(1)),
     "RENAMENX": _Rule(Execution.rename, [1], changes=True, further_keys=slice(1)),

@@ -87,7 +87,7 @@ class View(NamedTuple):
 
     Attributes:
         leads: This node leads, and has committed an entry of its term.
-        old: The nodes whose version has no cache.
+        old: The nodes that keep the cache off: servers of go-cluster, and nodes of an unsupported version.
         full_disks: See `Topology.full_disks`.
     """
 
@@ -176,7 +176,7 @@ class Keeper:
             # After any other election, the previous leader is probably dead, and calls would wait for it in vain.
             if self._transfer_term == view.term and not view.old and self._before.leader != view.leader:
                 self._ask_for_entries(self._before.leader, now)
-        elif view.old and not before.old:  # the processes of old nodes can't delete anything, so nothing may stay
+        elif view.old and not before.old:  # No process can delete anything while the cache is off, so nothing may stay.
             self._forget()
         elif before.term <= self._term < view.term and not self._loaded:  # a sole voter has no heir, however long its start takes
             self.expect_heir(now)
@@ -299,14 +299,12 @@ class Keeper:
                 break
         return DONE, values
 
-    def without_large_value(self, answer: bytes) -> bytes:
-        """Turn the last value of a read's answer into a miss. Only that one can be large."""
-        outcome, values, epoch, now = unpack(answer, "answer of the cache")
-        if isinstance(values, bytes):  # of a pipeline or a scan
-            return refusal(OLD_NODES, "the answer of the cache is too large for a node of version 0.3.0; upgrade all nodes")
-        self.hits -= len(values) - values.count(None)  # the read will come again
-        self.misses -= values.count(None)
-        return pack((outcome, [*values[:-1], None], epoch, now))
+    def uncount(self, answer: bytes) -> None:
+        """Take back the hits and misses of a read that will come again."""
+        values = unpack(answer, "answer of the cache")[1]
+        if not isinstance(values, bytes):  # Bytes answer a pipeline or a scan.
+            self.hits -= len(values) - values.count(None)
+            self.misses -= values.count(None)
 
     def _change_once(self, operation: Operation, fence: Fence, now: float) -> Result:
         if fence.epoch != self._epoch or not now < fence.deadline:
@@ -684,8 +682,9 @@ class CacheCore:
 
     def _reply(self, send: Answer, number: int, kind: int, answer: bytes) -> None:
         if kind == _READ and len(answer) > SMALL_ANSWER:
-            # A relay of 0.3.0 ignores the kind, and passes the miss on.
-            send(_HEAD.pack(number, _LARGE) + self.keeper.without_large_value(answer))
+            # The relay repeats this read as a large one, which limits the memory of answers under way.
+            self.keeper.uncount(answer)
+            send(_HEAD.pack(number, _LARGE))
         else:
             send(_HEAD.pack(number, _CHANGE if kind == _CHANGE else _READ) + answer)
 

@@ -1,7 +1,7 @@
 """Values of the cache that consist of fields.
 
 A hash is one entry, so it expires, is evicted and is handed over as a whole.
-It travels as marked bytes, which a leader of an earlier version keeps like any other value.
+It travels as marked bytes.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ def decode_value(data: bytes) -> Value:
         return data
     try:
         fields = msgpack.unpackb(data[len(MARK) :])
-    except ValueError:  # earlier versions accept any value
+    except ValueError:  # A plain value may begin with the mark too.
         return data
     if type(fields) is not dict or {*map(type, fields), *map(type, fields.values())} != {bytes}:
         return data

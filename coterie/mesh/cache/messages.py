@@ -19,7 +19,7 @@ from coterie.proto.errors import WireError
 from coterie.proto.packing import pack, unpack
 
 MAX_VALUE: Final = 16 << 20  # bytes
-SMALL_VALUE: Final = 1 << 20  # bytes that every leader takes, whatever its version and its `cache_size`
+SMALL_VALUE: Final = 1 << 20  # bytes that every leader takes, whatever its `cache_size`
 MAX_KEYS: Final = 1000  # in one request
 BATCH_BYTES: Final = 1 << 19  # a request or an answer ends with the key or value that exceeds this
 MAX_REQUEST: Final = MAX_VALUE + (1 << 20)
@@ -28,7 +28,7 @@ HANDOVER_BITS: Final = 20  # the low bits of an epoch count handovers. Epochs th
 
 
 GET, PUT, ADD, TOUCH, DELETE, CLEAR, INCR, INCR_EXISTING = range(8)
-QUERY, EXECUTE, SCAN = range(8, 11)  # since 0.5.0. The first two carry a pipeline (`commands`)
+QUERY, EXECUTE, SCAN = range(8, 11)  # The first two carry a pipeline (`commands`).
 READS: Final = (GET, QUERY, SCAN)
 
 # The outcome of one attempt. Only after DONE and UNKNOWN may it have had an effect.
@@ -41,7 +41,6 @@ UNKNOWN: Final = 5
 OLD_NODES: Final = 6
 
 NO_ROOM: Final = "the leader's cache_size is only"  # begins the text of INVALID for a value that doesn't fit
-UNKNOWN_KIND: Final = "request for the cache: a field is not valid"  # begins that of 0.3.0 and 0.4.0 for a later kind
 
 
 @attrs.define
@@ -106,7 +105,9 @@ def refusal(outcome: int, text: str) -> bytes:
 
 def too_old(nodes: Iterable[str]) -> str:
     """Return the text of the error for nodes that keep the cache off."""
-    return f"some nodes run a version without the cache; upgrade {', '.join(nodes)}"
+    return (
+        f"the cache is off, because some nodes run go-cluster or an unsupported version of coterie; replace or upgrade {', '.join(nodes)}"
+    )
 
 
 def decode_request(data: bytes, changes: bool) -> tuple[Operation, Fence | None]:

@@ -76,7 +76,7 @@ _BY_TEXT: Final = {
 _NO_ROLE: Final = "no credentials were found; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or check this host's role"
 _ROLE_REQUEST: Final = re.compile(r"Error performing \w+ \S*(/latest/(api/token|meta-data/)|/v\d/credentials|AssumeRoleWithWebIdentity)")
 
-# The process in which obstore has started its threads, or 0. A forked child inherits their sockets, but not the threads.
+# This is the id of the process in which obstore has started its threads, or 0. A forked child inherits their sockets, but not the threads.
 _owner = 0
 
 
@@ -84,8 +84,8 @@ _owner = 0
 class _Failure:
     """The parts of an error that are safe to show."""
 
-    text: str  # The cause and the remedy.
-    code: str = ""  # S3's name for the error, such as "NoSuchKey".
+    text: str  # The text gives the cause and the remedy.
+    code: str = ""  # The code is S3's name for the error, such as "NoSuchKey".
 
 
 def _failure_of(error: BaseException) -> _Failure:
@@ -113,7 +113,8 @@ def _attempt(work: Callable[[], T]) -> T | _Failure:
     try:
         return work()
     except BaseException as error:
-        if not isinstance(error, Exception) and type(error).__name__ != "PanicException":  # That class can't be imported.
+        # The check compares the name, because obstore's `PanicException` can't be imported.
+        if not isinstance(error, Exception) and type(error).__name__ != "PanicException":
             raise
         return _failure_of(error)
 
@@ -134,7 +135,7 @@ def _endpoint(environ: Mapping[str, str]) -> str:
 def _is_endpoint(text: str) -> bool:
     try:
         return _ENDPOINT.fullmatch(text) is not None and urlsplit(text).port != 0
-    except ValueError:  # The port is too large, or the IPv6 address is none.
+    except ValueError:  # The port is too large, or the IPv6 address is invalid.
         return False
 
 
@@ -193,7 +194,8 @@ class Bucket:
         self._store = self._request(create)
 
     def _try(self, work: Callable[[], T]) -> T | _Failure:
-        global _owner  # noqa: PLW0603 - obstore's threads belong to the whole process
+        # The owner is global, because obstore's threads belong to the whole process.
+        global _owner  # noqa: PLW0603
         _owner = _owner or os.getpid()
         if _owner != os.getpid():  # A request would hang, and so would the parent's later ones.
             raise ArchiveError(

@@ -16,7 +16,7 @@ from coterie.proto.gomsgpack import unix_milliseconds
 from coterie.proto.packing import pack
 from coterie.proto.raft_messages import LogEntry
 
-UNKNOWN: Final = b""  # The mark of a position whose entries were compacted.
+UNKNOWN: Final = b""  # A position has this mark if its entries were compacted.
 FARTHEST: Final = 1000  # We look at this many entries to find one with a time.
 
 

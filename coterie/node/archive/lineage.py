@@ -27,7 +27,7 @@ from coterie.proto.raft_messages import LogEntry
 
 PLAIN: Final = b"coterie archive\x01\x00"
 ENCRYPTED: Final = b"coterie archive\x01\x01"
-NONCE: Final = 12  # bytes
+NONCE: Final = 12  # A nonce has this many bytes.
 PART: Final = 8 << 20  # A part has this many bytes of a base.
 FOLDER: Final = 1000  # A folder has this many segments, so one request lists it.
 OVERLAP: Final = 100  # A new leader may reuse the numbers of its predecessor's last segments, but never this many.

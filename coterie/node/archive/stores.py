@@ -13,8 +13,7 @@ from pathlib import Path
 from typing import Protocol
 
 from coterie.actors.config.archive import parse_archive
-from coterie.actors.disk.flush import flush
-from coterie.actors.disk.lmdb_env import sync_directory
+from coterie.actors.disk.flush import flush, sync_directory
 from coterie.node.archive.bucket import Bucket
 from coterie.node.archive.errors import ArchiveError, Unreadable
 
@@ -129,5 +128,5 @@ class Directory:
             for name in names:
                 (self._root / name).unlink(missing_ok=True)
             for folder in sorted({folder for name in names for folder in Path(name).parents[:-1]}, reverse=True):
-                with contextlib.suppress(OSError):  # It has further objects.
+                with contextlib.suppress(OSError):  # A folder that still has objects stays.
                     (self._root / folder).rmdir()

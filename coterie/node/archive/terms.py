@@ -15,7 +15,7 @@ from coterie.actors.disk.data_dir import write_durably
 from coterie.actors.errors import StorageError
 from coterie.actors.raft.log import LogReader
 
-KEPT: Final = 1000  # terms
+KEPT: Final = 1000  # The file remembers this many terms.
 SAVE_PAUSE: Final = 10.0  # Within a term, the file changes at most once in so many seconds.
 
 
@@ -28,7 +28,7 @@ class Terms:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._ends: dict[int, int] = {}  # {term: its last entry that is known to be committed}
+        self._ends: dict[int, int] = {}  # This dict maps a term to its last entry that is known to be committed.
         with contextlib.suppress(OSError, ValueError, TypeError):
             self._ends = {int(term): int(end) for term, end in json.loads(path.read_bytes())}
         self._saved = dict(self._ends)

@@ -47,11 +47,13 @@ from coterie.proto import warning_kinds
 from coterie.proto.command import CHANNELS
 from coterie.state.messages import DeliveryRules, FetchMessages, GetDeliveryRules
 
-STOP_TIMEOUT: Final = 2.0  # seconds to wait for the handler when the node stops
-REPORT_INTERVAL: Final = 1.0  # seconds; if the disk is lost, the handler gets the records since the last report again
-RECALL_PAUSE: Final = 0.5  # seconds before the node asks the other nodes again for its handler's position
-RECALL_TIMEOUT: Final = 10.0  # seconds after which delivery starts without an answer
-MAX_FLUSHED_ELSEWHERE: Final = 4  # consumers that another actor's thread serves; that may be the thread of Raft
+STOP_TIMEOUT: Final = 2.0  # A stopping node waits this many seconds for the handler.
+# The node reports its handler's position at this interval, in seconds. If the disk is lost, the handler gets the records since the last
+# report again.
+REPORT_INTERVAL: Final = 1.0
+RECALL_PAUSE: Final = 0.5  # The node waits this many seconds before it asks the other nodes again for its handler's position.
+RECALL_TIMEOUT: Final = 10.0  # Delivery starts after this many seconds, even if no node has reported the position.
+MAX_FLUSHED_ELSEWHERE: Final = 4  # Another actor's thread serves at most this many consumers, because it may be Raft's thread.
 
 
 class HandlerPositions(Protocol):
@@ -138,25 +140,26 @@ class Delivery(Actor[DeliveryMessage]):
         for name, stored in topics.items():
             if (cursor := max(1, stored.cursor)) < stored.next_seq:
                 self._main.topics[name] = TopicQueue(name, cursor, stored.next_seq - 1)
-        self._timers: list[tuple[float, int, Consumer]] = []  # a heap; an entry counts only if it has the consumer's `timer`
+        # The timers form a heap. An entry counts only if it matches its consumer's `timer`.
+        self._timers: list[tuple[float, int, Consumer]] = []
         self._timer_numbers = itertools.count()
-        # The additional handlers.
-        self._others: dict[tuple[str, str], AdditionalConsumer] = {}  # by (name, each)
+        # The next fields belong to the additional handlers.
+        self._others: dict[tuple[str, str], AdditionalConsumer] = {}  # The key is a handler's `name` and its `each`.
         self._by_topic: PatternIndex[AdditionalConsumer] = PatternIndex()
-        self._feeds: dict[Consumer, Feed] = {}  # of the actors that have had the turn here
+        self._feeds: dict[Consumer, Feed] = {}  # Each actor that has had the turn on this node has a feed.
         self._old: OldRecords | None = None
         # Outside the quorum, an index proves nothing: the node may follow a restored cluster, which uses it again for a new record.
         self._in_quorum = False
         self._cursors, self._links = cursors, links
-        # The stored positions of the handlers that are not registered yet. The buffer keeps their records meanwhile.
+        # These are the stored positions of the handlers that are not registered yet. The buffer keeps their records meanwhile.
         self._unregistered = cursors.everything()
         for name, known in self._unregistered.items():
             writer.send(CursorsMoved(known, name))
             writer.send(HandlerPresent(False, name))
-        self._unstored: dict[Consumer, None] = {}  # consumers with `unreported` positions
+        self._unstored: dict[Consumer, None] = {}  # These consumers have `unreported` positions that are not stored yet.
         self._store_at: float | None = None
-        self._sweep_from = 1  # the number of handlers at which the actor next looks for ended ones
-        # The main handler's position on other nodes.
+        self._sweep_from = 1  # The actor next looks for ended handlers when it has this many handlers.
+        # The next fields keep the main handler's position on other nodes.
         self._positions = positions
         self._main.paused = (
             positions is not None and settings.deliver_from != "start" and not any(stored.cursor for stored in topics.values())
@@ -245,7 +248,8 @@ class Delivery(Actor[DeliveryMessage]):
             self._recall(now)
         if self._report_at is not None and self._report_at <= now:
             self._report(now)
-        if self._store_at is not None and self._store_at <= now and self.in_own_thread:  # no other thread may wait for this file
+        # Only the actor's own thread stores positions, because no other thread may wait for that file.
+        if self._store_at is not None and self._store_at <= now and self.in_own_thread:
             self._store_positions()
         self._acks.on_wake(now)
 
@@ -309,7 +313,8 @@ class Delivery(Actor[DeliveryMessage]):
                 ClusterConsumer(*parts, self._links, self._by_topic, self._ends) if place[1] == "cluster" else AdditionalConsumer(*parts)
             )
             consumer.begin(message if self._in_quorum else attrs.evolve(message, committed=0), known, ends, self._old)
-            if known is None and consumer.durable:  # otherwise it would count as new after a crash, and miss the records in between
+            # A new durable handler is stored at once. Otherwise it would count as new after a crash, and miss the records in between.
+            if known is None and consumer.durable:
                 self._store(consumer)
         self._by_topic.set(consumer, consumer.pattern)
 
@@ -352,7 +357,7 @@ class Delivery(Actor[DeliveryMessage]):
     def _store(self, consumer: Consumer) -> None:
         try:
             self._cursors.keep(consumer.name, consumer.unreported)
-        except StorageError:  # the disk may be full
+        except StorageError:  # The disk may be full, so the actor tries again later.
             self._unstored[consumer] = None
             self._store_at = time.monotonic() + REPORT_INTERVAL
         else:
@@ -414,7 +419,8 @@ class Delivery(Actor[DeliveryMessage]):
                 warnings += map(other.letters.warning, rows)
         ended = [warning_kinds.HANDLER_ENDED(text) for consumer in (*self._others.values(), main) if (text := consumer.end_warning())]
         warnings += ended
-        if self._acks.others and main.handler is None and not main.handler_died:  # only functions get records
+        # Without a main handler, only the subscribed functions get records.
+        if self._acks.others and main.handler is None and not main.handler_died:
             delivered = {name: self._acks.by_all(name, acked.get(name, 0)) for name in wanted}
         else:
             delivered = {name: topic.cursor - 1 if (topic := main.topics.get(name)) else acked.get(name, 0) for name in wanted}

@@ -25,7 +25,7 @@ from coterie.actors.delivery.ack_sender import AckSender
 from coterie.actors.delivery.additional import AddHandler, AdditionalConsumer, OldRecords
 from coterie.actors.delivery.consumer import DeliveryContext
 from coterie.actors.delivery.topic_queue import TopicQueue
-from coterie.actors.disk.lmdb_env import Damaged
+from coterie.actors.disk.lmdb_format import Damaged
 from coterie.actors.errors import InvalidRequest, LockLost, describe
 from coterie.actors.handler_messages import Deliver, GetTurn
 from coterie.actors.messages import RegisterHandler
@@ -33,12 +33,14 @@ from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.runtime import LightFuture, Ref
 from coterie.node.delivery.handover import AskCopies, Handover
 from coterie.proto.command import CHANNELS
-from coterie.state.commands import Delete, Done, PutKey, decode_result
+from coterie.state.codec import decode_result
+from coterie.state.commands import Delete, Done, PutKey
 from coterie.state.messages import MapChanges, WatchMap, outcomes_of, request
 from coterie.state.positions import BEGUN, MAX_MOVED, NEXT, PREFIX, TOKEN, TOPICS, move_request, number
 
-TAKEOVER: Final = 15.0  # seconds after the end of this node's last process in which another one may still continue
-PAUSE: Final = 0.5  # seconds between checks whether the processes still run, and before a failed command is sent again
+# After this node's last process has ended, a process elsewhere has this many seconds to continue before the status warns.
+TAKEOVER: Final = 15.0
+PAUSE: Final = 0.5  # The consumer waits this many seconds between checks of its processes, and before it retries a failed command.
 
 
 class ClusterLinks(NamedTuple):
@@ -100,18 +102,21 @@ class ClusterConsumer(AdditionalConsumer):
     ) -> None:
         super().__init__(context, handler, sender, metrics)
         self._links, self._index, self._ends, self._map = links, index, ends, PREFIX + self.name
-        self._offers: dict[str | None, RegisterHandler] = {}  # one for each process
-        self._stored: dict[str, int] | None = None  # the map. None until the shared state has sent it
-        self._revision = 0  # of `_stored`
-        self._token = 0  # with which `handler` holds the lock. 0: no process of this node is known to hold it
-        self._caught_up: LightFuture | None = None  # with all log entries that may be old
-        self._unsaved: dict[str, int] = {}  # positions that this node must store: the first ones, and those after dead letters and gaps
+        self._offers: dict[str | None, RegisterHandler] = {}  # Each local process has one offer to run the function.
+        # This is a copy of the cluster's map of positions, or None until the shared state has sent it.
+        self._stored: dict[str, int] | None = None
+        self._revision = 0  # This is the revision of `_stored`.
+        self._token = 0  # `handler` holds the lock with this fencing token. It is 0 if no process of this node is known to hold the lock.
+        # This future resolves when the node has caught up with all log entries that may predate the function.
+        self._caught_up: LightFuture | None = None
+        # This node must store these positions itself: the first ones, and those after dead letters and gaps.
+        self._unsaved: dict[str, int] = {}
         self._saving = False
         self._save_at = 0.0
         self._check_at: float | None = None
-        self._continued_at = -math.inf  # when a process of another node last stored a position
-        self._refusal = ""  # why the cluster does not accept the positions
-        self._announced: tuple[str, int] | None = None  # the pattern and the token of the last `_announce`
+        self._continued_at = -math.inf  # A process of another node last stored a position at this time.
+        self._refusal = ""  # This text says why the cluster does not accept the positions.
+        self._announced: tuple[str, int] | None = None  # This pair holds the pattern and the token of the last `_announce`.
         self.handover = Handover(context, self.name, self.topics, links.state, links.copies, self._wake)
 
     @property
@@ -125,7 +130,7 @@ class ClusterConsumer(AdditionalConsumer):
     def follows(self, topics: str, revision: int) -> bool:
         """Return whether the cursors are those of these topics, as of a revision."""
         if topics != self.pattern and (offer := next((each for each in self._offers.values() if each.topics == topics), None)):
-            self._stand_by(offer)  # during a deploy, the processes may have different topics
+            self._stand_by(offer)  # During a deploy, the processes may have different topics.
         return topics == self.pattern and self._begun and not self._token and self._revision >= revision
 
     # -- the processes --------------------------------------------------------------------------------------------------------
@@ -134,7 +139,9 @@ class ClusterConsumer(AdditionalConsumer):
         handler = added.handler
         self._offers[handler.name] = handler
         super().begin(added, known, ends, old)
-        self._new = handler.start_at == "oldest"  # otherwise even the first record of a topic is missed if retention removes it
+        # A gap at a topic's start is expected only with `start_at="oldest"`. Otherwise even a first record counts as missed if
+        # retention removes it.
+        self._new = handler.start_at == "oldest"
         self._links.state(WatchMap(self._map, _Watcher(self._context.actor.ref, self)))
 
     def offer(self, handler: RegisterHandler) -> None:
@@ -157,7 +164,7 @@ class ClusterConsumer(AdditionalConsumer):
     def _turn_answered(self, offer: RegisterHandler, answer: LightFuture) -> None:
         token = answer.get() if answer.error is None else 0
         if token and not self._token and self._offers.get(offer.name) is offer and token == (self._stored or {}).get(TOKEN):
-            if offer.topics != self.pattern:  # during a deploy, the processes may have different topics
+            if offer.topics != self.pattern:  # During a deploy, the processes may have different topics.
                 self._stand_by(offer)
             self._token = token
             self.set_handler(offer.ref)
@@ -217,7 +224,7 @@ class ClusterConsumer(AdditionalConsumer):
         if not self._wants(name):
             return
         topic, cursor = self._topic(name), (self._stored or {}).get(NEXT + name) or 1
-        if cursor < topic.cursor:  # for example because the function is newer on this node than in the cluster
+        if cursor < topic.cursor:  # The cursor may be ahead, for example if the function is newer on this node than in the cluster.
             self._forget(topic)
             topic.cursor = cursor
             if self.handler is not None:
@@ -241,7 +248,8 @@ class ClusterConsumer(AdditionalConsumer):
             elif not self._begun and (self._unsaved or self._knows_beginning()):
                 self._unsaved = self._unsaved or {name: seq for name, seq in self.cursors().items() if seq > 1}
                 self._save()
-        if self._check_at is None and (self.handler is not None or self._unsaved):  # only a check notices a process that has ended
+        # A check must be due, because nothing else notices a process that has ended.
+        if self._check_at is None and (self.handler is not None or self._unsaved):
             self._check_at = time.monotonic() + PAUSE
 
     def _is_idle(self) -> bool:
@@ -257,7 +265,7 @@ class ClusterConsumer(AdditionalConsumer):
         commands: list[PutKey | Delete] = [] if own in known else [PutKey(self._map, own, b"1")]
         commands += [Delete(self._map, key) for key in known if key != own]
         for command in commands:
-            with contextlib.suppress(InvalidRequest):  # the pattern is too long for a key, so only the topics with a position count
+            with contextlib.suppress(InvalidRequest):  # If the pattern is too long for a key, only the topics with a position count.
                 self._when_done(self._links.state(request(command)), self._announcement_ended)
 
     def _announcement_ended(self, answer: LightFuture) -> None:
@@ -283,7 +291,8 @@ class ClusterConsumer(AdditionalConsumer):
             return False
         if self._caught_up is None:
             asked, self._caught_up = self._links.horizon(max(old.index, self.committed)), LightFuture()
-            self._when_done(asked, lambda _, arrived=self._caught_up: arrived.set())  # type: ignore[misc]  # in turn with the records
+            # The result passes through the actor's inbox, so that it stays in order with the records.
+            self._when_done(asked, lambda _, arrived=self._caught_up: arrived.set())  # type: ignore[misc]
         ends = {name: topic.last for name, topic in self.topics.items()}
         streamed = (ends.get(name, self._acks.acked.get(name, 0)) >= seq for name, seq in old.seqs.items() if self._wants(name))
         skipped = (topic.cursor > topic.last or name in self._reached for name, topic in self.topics.items())
@@ -302,10 +311,11 @@ class ClusterConsumer(AdditionalConsumer):
         accepted = isinstance(outcome, bytes) and isinstance(decode_result(outcome), Done)
         if accepted:
             self._unsaved = {name: seq for name, seq in self._unsaved.items() if positions.get(name) != seq}
-        if not accepted or not (self._begun or self._unsaved):  # the watch will bring the beginning
+        # The next save waits after a failure, or while the watch has yet to bring the first positions.
+        if not accepted or not (self._begun or self._unsaved):
             self._save_at = time.monotonic() + PAUSE
         if isinstance(outcome, InvalidRequest) and not self._refusal:
-            self._refusal = f'the function {self.name!r} gets no records, because each="cluster" needs version 0.2.0: {describe(outcome)}'
+            self._refusal = f"the function {self.name!r} gets no records, because the cluster refuses its positions: {describe(outcome)}"
             self.log.error("%s", self._refusal)
 
     # -- delivery -------------------------------------------------------------------------------------------------------------
@@ -335,7 +345,8 @@ class ClusterConsumer(AdditionalConsumer):
     def _met_damage(self, topic: TopicQueue) -> None:
         if self._token and not topic.batches:
             try:
-                topic.refill(self._context.buffer, lambda gap: None, most=1)  # the damage may be in a later batch
+                # This read tests the next batch alone, because the damage may be in a later one.
+                topic.refill(self._context.buffer, lambda gap: None, most=1)
             except Damaged:
                 self.handover.unreadable(topic)
 
@@ -348,7 +359,7 @@ class ClusterConsumer(AdditionalConsumer):
         if topic is None or topic.outstanding is not future or not isinstance(future.error, (LockLost, pykka.ActorDeadError)):
             super()._done(name, future)
         else:
-            self._stand_by()  # the next holder announces itself in the map
+            self._stand_by()  # The next holder of the lock announces itself in the map.
 
     def _letter_written(self, name: str, letter: int) -> None:
         super()._letter_written(name, letter)
@@ -360,5 +371,6 @@ class ClusterConsumer(AdditionalConsumer):
             self._unsaved[topic.topic] = topic.cursor
 
     def end_warning(self) -> str:
-        elsewhere = time.monotonic() < max(self._handler_since, self._continued_at) + TAKEOVER  # for example, a client has moved
+        # The function may continue on another node, for example after a client has moved.
+        elsewhere = time.monotonic() < max(self._handler_since, self._continued_at) + TAKEOVER
         return self._refusal or ("" if elsewhere else super().end_warning())

@@ -18,21 +18,21 @@ from coterie.actors.buffer.messages import NewBatch
 from coterie.actors.buffer.reader import Reader
 from coterie.actors.delivery.consumer import DeliveryContext
 from coterie.actors.delivery.topic_queue import TopicQueue
-from coterie.actors.disk.lmdb_env import Damaged
-from coterie.actors.handler_messages import FOR_HANDLER
+from coterie.actors.disk.lmdb_format import Damaged
 from coterie.actors.messages import ReplicationGap
 from coterie.actors.runtime import LightFuture
 from coterie.node.delivery.cluster_wide import ClusterConsumer, ClusterLinks
 from coterie.proto.record_batch import ORDER_HEADER
-from coterie.state.durable.commands import Message, Page, decode_page, has_identity, size_of
 from coterie.state.durable.mailbox import PAGE_BYTES, PAGE_MESSAGES
+from coterie.state.durable.messages import Message, Page, size_of
+from coterie.state.durable.replies import decode_page
 from coterie.state.messages import FetchMessages, StateRead
 from coterie.state.tables import pack
 
-WAIT: Final = 2.0  # seconds after which a fetch ends without messages
+WAIT: Final = 2.0  # A fetch ends without messages after this many seconds.
 
-Source = Iterator[Message | None]  # None: another message follows, but it can't be read yet
-Place = tuple[int, int, str, int]  # the first fields of a `Message`
+Source = Iterator[Message | None]  # A source yields None if another message follows, but can't be read yet.
+Place = tuple[int, int, str, int]  # A place consists of the first four fields of a `Message`.
 
 
 @attrs.define(eq=False)
@@ -51,11 +51,12 @@ class Feed:
         self._consumer = consumer
         self._links = links
         self._fetch: _Fetch | None = None
-        self._watching = False  # whether a read waits for the mailbox
-        self._firsts: dict[str, tuple[int, Place]] = {}  # {topic: (cursor, its next message)}, so that a fetch reads only what it needs
+        self._watching = False  # This flag is true while a read waits for the mailbox.
+        # This dict maps a topic to its cursor and the place of its next message, so that a fetch reads only what it needs.
+        self._firsts: dict[str, tuple[int, Place]] = {}
 
     def fetch(self, request: FetchMessages, reply: LightFuture) -> None:
-        self.answer([])  # to an earlier holder of the turn
+        self.answer([])  # A fetch by an earlier holder of the turn gets an empty answer.
         self._fetch = _Fetch(request, reply, time.monotonic() + WAIT)
         self.flush()
 
@@ -71,14 +72,15 @@ class Feed:
         if time.monotonic() > fetch.deadline + (WAIT if fetch.merging else 0):
             self.answer([])
         elif not fetch.merging and self._consumer.follows(fetch.request.topics, fetch.request.revision):
-            self._consumer.handover.check(idle=True)  # a process fetches only after it has stored its positions
+            self._consumer.handover.check(idle=True)  # The actor is idle, because a process fetches only after it has stored its positions.
             if not self._consumer.handover.heir:
                 self._await_entry(fetch, 0)
 
     def _await_entry(self, fetch: _Fetch, entry: int) -> None:
         """Find an entry up to which both the topics and the mailbox are complete."""
         fetch.merging = True
-        self._context.actor.when_done(self._links.horizon(entry), partial(self._read_mail, fetch))  # in turn with the records
+        # The result passes through the actor's inbox, so that it stays in order with the records.
+        self._context.actor.when_done(self._links.horizon(entry), partial(self._read_mail, fetch))
 
     def _read_mail(self, fetch: _Fetch, horizon: LightFuture) -> None:
         if horizon.error is None and fetch is self._fetch:
@@ -89,7 +91,7 @@ class Feed:
 
     def _merge(self, fetch: _Fetch, horizon: int, read: LightFuture) -> None:
         if fetch is not self._fetch or read.error is not None:
-            return  # the fetch ends at its deadline
+            return  # An unanswered fetch ends at its deadline.
         fetch.merging = False
         if not self._consumer.follows(fetch.request.topics, fetch.request.revision):
             return
@@ -102,12 +104,6 @@ class Feed:
                 return
             if message.entry > horizon or size >= PAGE_BYTES or len(messages) == PAGE_MESSAGES:
                 break
-            if (
-                not fetch.request.keeps_outcomes
-                and has_identity(message)
-                and (message.headers or {}).get(FOR_HANDLER) == fetch.request.actor
-            ):
-                break  # a process of 0.7.0 would miss its outcomes
             messages.append(message)
             size += size_of(message)
         if messages:
@@ -126,14 +122,14 @@ class Feed:
 
     def _in_order(self, mail: Page) -> Iterator[Message]:
         """Yield the waiting messages, until the place of a further one is unknown."""
-        if mail.more and not mail.messages:  # the next message waits for a newer process
+        if mail.more and not mail.messages:  # The next message waits for a newer process.
             return
         heap: list[tuple[Place, Message | None, Source]] = []
         if mail.messages:
             heap.append((mail.messages[0][:4], None, iter([*mail.messages, None] if mail.more else mail.messages)))
         waiting = {name: topic for name, topic in self._consumer.topics.items() if topic.cursor <= topic.last}
         self._firsts = {name: first for name, first in self._firsts.items() if name in waiting and first[0] == waiting[name].cursor}
-        for name, topic in waiting.items():  # all of them, so that one comparison with the other hosts covers all gaps
+        for name, topic in waiting.items():  # The loop reads every topic, so that one comparison with the other hosts covers all gaps.
             if name not in self._firsts and (first := next(self._records(topic))) is not None:
                 self._firsts[name] = topic.cursor, first[:4]
         if len(self._firsts) < len(waiting):
@@ -146,7 +142,8 @@ class Feed:
                 yield message
             for following in source:
                 if following is None:
-                    if message is None:  # a first record has gone since it was read, and so may those of other topics
+                    # A topic's first record has gone since it was read, so the first records of other topics may be gone too.
+                    if message is None:
                         self._firsts = {}
                     return
                 heapq.heappush(heap, (following[:4], following, source))
@@ -161,7 +158,7 @@ class Feed:
                 reader = Reader(self._context.buffer, topic.topic, seq)
                 try:
                     batches = reader.batches(most)
-                except Damaged:  # the buffer has reported it. Without a better host, only this actor waits for the repair
+                except Damaged:  # The buffer has reported the damage. Without a better host, only this actor waits for the repair.
                     if reader.cursor == topic.cursor:
                         self._consumer.handover.unreadable(topic)
                 most *= 4

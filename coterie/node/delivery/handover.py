@@ -9,7 +9,6 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Mapping
-from functools import partial
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
@@ -20,12 +19,9 @@ from coterie.actors.buffer.contract import ReplicationBuffer
 from coterie.actors.buffer.reader import Shortfall, shortfall
 from coterie.actors.delivery.consumer import DeliveryContext
 from coterie.actors.delivery.topic_queue import TopicQueue
-from coterie.actors.errors import VersionMismatch
 from coterie.actors.management.client import NodeClient
-from coterie.actors.messages import ClusterStatus
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture, gather
-from coterie.actors.runtime.futures import then
 from coterie.proto.client_names import is_client
 from coterie.proto.packing import pack
 from coterie.state.commands import BreakLock
@@ -33,10 +29,10 @@ from coterie.state.locks import LockRequest
 from coterie.state.messages import StateRead, request
 from coterie.state.positions import PREFIX
 
-PAUSE: Final = 0.5  # seconds between two comparisons
-TIMEOUT: Final = 2.0  # seconds for one call
-PATIENCE: Final = 20.0  # seconds for which a gap waits for a process on a better node, as during a deploy
-MAX_TOPICS: Final = 1000  # in one comparison
+PAUSE: Final = 0.5  # Two comparisons with the other nodes are this many seconds apart.
+TIMEOUT: Final = 2.0  # One call may take this many seconds.
+PATIENCE: Final = 20.0  # A gap waits this many seconds for a process on a better node, as during a deploy.
+MAX_TOPICS: Final = 1000  # One comparison covers at most this many topics.
 
 
 class OtherCopy(NamedTuple):
@@ -47,31 +43,13 @@ class OtherCopy(NamedTuple):
     answer: LightFuture
 
 
-AskCopies = Callable[[Mapping[str, int]], list[OtherCopy]]  # takes {topic: next record}
+AskCopies = Callable[[Mapping[str, int]], list[OtherCopy]]  # The argument maps each topic to the number of its next record.
 
 
 def ask_copies(node: str, client: NodeClient, topology: Topology, cursors: Mapping[str, int]) -> list[OtherCopy]:
     """Ask all other live nodes what they lack from these cursors on."""
     others = {other: address for other, address in topology.grpc_addr.items() if other != node and other not in topology.foreign}
-    return [OtherCopy(other, other not in topology.unfit, _ask(client, address, cursors)) for other, address in others.items()]
-
-
-def _ask(client: NodeClient, address: str, cursors: Mapping[str, int]) -> LightFuture:
-    asked = client.shortfall(address, cursors, TIMEOUT)
-    answer = LightFuture()
-
-    def answered() -> None:
-        is_older = isinstance(asked.error, VersionMismatch)  # version 0.6.0 or earlier
-        (then(client.status(address, TIMEOUT), partial(_by_status, cursors)) if is_older else asked).pass_to(answer)
-
-    asked.on_done(answered)
-    return answer
-
-
-def _by_status(cursors: Mapping[str, int], status: ClusterStatus) -> Shortfall:
-    firsts = {topic.topic: topic.retained_from for topic in status.topics}
-    missing = sum(max(0, firsts.get(topic, 0) - cursor) for topic, cursor in cursors.items())
-    return Shortfall(missing, unreadable=not firsts.keys() >= cursors.keys())
+    return [OtherCopy(other, other not in topology.unfit, client.shortfall(address, cursors, TIMEOUT)) for other, address in others.items()]
 
 
 @attrs.define(eq=False)
@@ -80,8 +58,8 @@ class _Obstacle:
 
     cursor: int
     lack: Shortfall
-    deadline: float  # the end of `PATIENCE`
-    accepted: bool = False  # no host was better, during the current turn
+    deadline: float  # `PATIENCE` runs out at this time.
+    accepted: bool = False  # This flag is true if no host was better during the current turn.
 
 
 class Handover:
@@ -113,8 +91,9 @@ class Handover:
         self._wake = wake
         self._obstacles: dict[str, _Obstacle] = {}
         self._token = 0
-        self._ask_at = -math.inf  # infinite during a comparison, and once the turn is leaving
-        self._proposed = ""  # the better node of the previous comparison
+        # The next comparison is due at this time, which is infinite during a comparison and once the turn is leaving.
+        self._ask_at = -math.inf
+        self._proposed = ""  # The previous comparison found this node to be better.
         self.heir = ""
 
     def begin_turn(self, token: int) -> None:
@@ -184,7 +163,7 @@ class Handover:
         if locks.error is not None:
             return
         queue = [LockRequest(*row) for row in msgpack.unpackb(locks.get()).get(PREFIX + self._name, ())]
-        if not queue or queue[0].token != token:  # the turn is over
+        if not queue or queue[0].token != token:  # This node's turn is over.
             return
         own = _own_shortfall(self._context.buffer, obstacles, rest)
         better = [copy for copy in copies if copy.answer.error is None and copy.answer.get().beats(own)]
@@ -200,7 +179,8 @@ class Handover:
         if not heir and not (patient and (better or silent)):
             self._ask_at = self._ask_at if own.unreadable else now
             for obstacle in obstacles.values():
-                obstacle.accepted = not obstacle.lack.unreadable  # a better host may still come
+                # An unreadable record is never accepted, because a better host may still come.
+                obstacle.accepted = not obstacle.lack.unreadable
         for name, obstacle in obstacles.items():
             if obstacle.accepted or self.heir:
                 self._wake(name)
@@ -221,7 +201,7 @@ class Handover:
         self._context.actor.when_done(self._state(request(command)), self._left)
 
     def _left(self, answer: LightFuture) -> None:
-        if answer.error is not None:  # the next comparisons try again
+        if answer.error is not None:  # The next comparisons try again to pass the turn on.
             self._ask_at = time.monotonic() + PAUSE
             self._proposed = self.heir = ""
             for name in tuple(self._topics):

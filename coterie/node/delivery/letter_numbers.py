@@ -16,21 +16,21 @@ from coterie.actors.runtime.procedures import Procedure
 from coterie.proto.dead_letter import LETTER_ID
 from coterie.proto.packing import pack
 from coterie.proto.record_batch import Record, content_of
-from coterie.state.commands import decode_result
+from coterie.state.codec import decode_result
 from coterie.state.durable.key_queries import decode_unnumbered
 from coterie.state.durable.repairs import NumberLetters
 from coterie.state.messages import StateCommand, StateRead, request
 
-STEP: Final = 512  # letters in one command
-DELAY: Final = (0.02, 0.3)  # seconds. They differ between nodes, so the later ones usually find nothing to do
-RETRY_PAUSE: Final = 1.0  # seconds
+STEP: Final = 512  # One command numbers at most this many letters.
+DELAY: Final = (0.02, 0.3)  # A node waits a random number of seconds in this range, so the later nodes usually find nothing to do.
+RETRY_PAUSE: Final = 1.0  # A failed attempt is retried after this many seconds.
 
 
 class LetterNumbers:
     def __init__(self, state: Callable[[StateCommand | StateRead], LightFuture], start: Callable[[Procedure[None]], None]) -> None:
         self._state = state
         self._start = start
-        self._new: dict[int, str] = {}  # {number: `LETTER_ID`}. `_drain` runs while there are any
+        self._new: dict[int, str] = {}  # This dict maps a new letter's number to its `LETTER_ID`. `_drain` runs while it has entries.
 
     def arrived(self, records: Iterable[tuple[int, Record]]) -> None:
         was_idle = not self._new
@@ -40,7 +40,8 @@ class LetterNumbers:
 
     def search(self, latest_first: Iterator[tuple[int, Record]]) -> Procedure[None]:
         """Go through stored records until each open letter has a number."""
-        while records := list(islice(latest_first, STEP // 8)):  # fewer, since each may be large
+        # A search reads fewer than `STEP` records at a time, since each may be large.
+        while records := list(islice(latest_first, STEP // 8)):
             if not (yield from self._store(_ids(records))):
                 return
 
@@ -61,7 +62,7 @@ class LetterNumbers:
                 if news:
                     command = request(NumberLetters(dict(news)))
                     command.continues = True
-                    decode_result((yield self._state(command)).result)  # raises the error of a batch
+                    decode_result((yield self._state(command)).result)  # Decoding raises the error if the batch has failed.
             except CoterieError:
                 yield RETRY_PAUSE
             else:

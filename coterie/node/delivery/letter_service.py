@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import time
 from collections.abc import Callable, Iterator
 from fnmatch import fnmatchcase
@@ -12,7 +11,7 @@ from coterie.actors.buffer.contract import Gap, ReplicationBuffer
 from coterie.actors.buffer.messages import NewBatch
 from coterie.actors.buffer.reader import Reader, refuse_gap
 from coterie.actors.delivery.dead_letters import requeued
-from coterie.actors.errors import Indeterminate, InvalidRequest, NoQuorum, Overloaded, VersionMismatch
+from coterie.actors.errors import Indeterminate, InvalidRequest, NoQuorum, Overloaded
 from coterie.actors.handler_messages import REQUEUED
 from coterie.actors.management.shown_letters import MAX_LETTERS, MAX_SEQ, NotRequeued, read_letter
 from coterie.actors.messages import DeadLetter, DeadLetters, LetterPage, Publish, Published, Requeue
@@ -26,16 +25,19 @@ from coterie.proto.dead_letter import PARTIAL
 from coterie.proto.packing import pack
 from coterie.proto.record_batch import CLASS_HEADER, IDENTITY_HEADER, KEY_HEADER, Record, content_of
 from coterie.state import messages as shared_state
-from coterie.state.commands import Declined, Refused, Result, Stepped, decode_result
-from coterie.state.durable.commands import ID_MARGIN, ID_TIME, MAILBOX, Mail, SendMail, decode_actor, ticket_of
+from coterie.state.codec import decode_result
+from coterie.state.commands import Declined, Refused, Result, Stepped
+from coterie.state.durable.commands import SendMail
 from coterie.state.durable.letter_queries import decode_fates, decode_letters
 from coterie.state.durable.letters import KEPT_ON, Fate, earlier_id, place_of, with_owner
+from coterie.state.durable.messages import ID_MARGIN, ID_TIME, MAILBOX, Mail, ticket_of
 from coterie.state.durable.repairs import RequeueLetter
+from coterie.state.durable.replies import decode_actor
 
-READ_BYTES: Final = 8 << 20  # bytes of records to read for one page
-STORE_TIMEOUT: Final = 2.0  # seconds that a request waits until the buffer has stored a new letter
-STORE_CHECK_INTERVAL: Final = 0.02  # seconds between checks whether the buffer has stored a new letter
-SEARCHED: Final = 10_000  # earlier records of a topic among which a repeated requeue looks for its `seq`
+READ_BYTES: Final = 8 << 20  # One page reads at most this many bytes of records.
+STORE_TIMEOUT: Final = 2.0  # A request waits this many seconds for the buffer to store a new letter.
+STORE_CHECK_INTERVAL: Final = 0.02  # A request checks at this interval, in seconds, whether the buffer has stored a new letter.
+SEARCHED: Final = 10_000  # A repeated requeue looks for its `seq` among this many earlier records of the topic.
 _NOTICES: Final = {
     "repeated": "it was requeued before, so nothing was sent",
     "outdated": "its timer was since replaced, cancelled or deleted, so it is closed, and nothing was sent",
@@ -44,7 +46,7 @@ _NOTICES: Final = {
 
 class _Stored(NamedTuple):
     seq: int
-    entry: int  # the Raft index
+    entry: int  # This is the record's index in the Raft log.
     time: float
     record: Record
 
@@ -93,7 +95,7 @@ class DeadLetterService(Actor[LetterMessage]):
         self.flush()
 
     def _number_stored(self) -> Procedure[None]:
-        yield 0.0  # requests to the shared state wait until all actors have started
+        yield 0.0  # The procedure yields first, because requests to the shared state must wait until all actors have started.
         stored = self._backwards(self._topic, *self._bounds(self._topic))
         yield from self._numbers.search((each.seq, each.record) for each in stored)
 
@@ -183,7 +185,8 @@ class DeadLetterService(Actor[LetterMessage]):
         return LetterPage(tuple(found))
 
     def _read(self, op: str, arguments: list[int] | list[str]) -> LightFuture:
-        return self._state(shared_state.StateRead(op, pack(arguments), consistency="local"))  # a list needs no quorum
+        # A local read lets the list work without a quorum.
+        return self._state(shared_state.StateRead(op, pack(arguments), consistency="local"))
 
     # -- requeueing -------------------------------------------------------------------------------------------------------------
 
@@ -195,7 +198,7 @@ class DeadLetterService(Actor[LetterMessage]):
         try:
             published, notice = yield from self._send(letter, headers, request.timeout)
         except Exception as error:
-            log_requeue(self._node_id, request, {"error": str(error)})  # it may have taken effect
+            log_requeue(self._node_id, request, {"error": str(error)})  # The failed requeue is logged, because it may have taken effect.
             raise
         log_requeue(self._node_id, request, {"topic": letter.topic, "requeued": not notice})
         return NotRequeued(published.topic, published.seq, published.index, notice) if notice and request.explains else published
@@ -216,7 +219,7 @@ class DeadLetterService(Actor[LetterMessage]):
             if (letter := stored.letter()) is not None:
                 headers = stored.headers | {KEPT_ON: self._topic}
                 if letter.handler and decode_fates((yield self._read("letter_fates", [earlier_id(number, headers)]))) == [Fate.REQUEUED]:
-                    return letter, with_owner(headers, letter.handler)  # even if that actor is gone
+                    return letter, with_owner(headers, letter.handler)  # A requeued letter keeps its owner, even if that actor is gone.
                 return letter, (yield from self._with_owner(letter, headers, {}))
         if number < end:
             for row in decode_letters((yield self._read("latest_letters", [number + 1, 1]))).letters:
@@ -229,11 +232,10 @@ class DeadLetterService(Actor[LetterMessage]):
     def _send(self, letter: DeadLetter, headers: dict[str, str], timeout: float | None) -> Procedure[tuple[Published, str]]:
         """Returns the new record, and a notice if this request has sent nothing."""
         if place_of(letter.letter, headers) is not None:
-            with contextlib.suppress(VersionMismatch):  # nodes of 0.7.0 remain, so no letter has a fate yet
-                return (yield from self._send_once(letter, headers, timeout))
+            return (yield from self._send_once(letter, headers, timeout))
         publish = requeued(letter, headers.get(CLASS_HEADER, ""))
         publish.timeout = timeout
-        if identity := headers.get(IDENTITY_HEADER):  # an actor's message finds its outcomes by this
+        if identity := headers.get(IDENTITY_HEADER):  # An actor's message finds its stored outcomes by this header.
             publish.headers = (publish.headers or {}) | {IDENTITY_HEADER: identity}
         if not letter.topic.startswith(MAILBOX):
             return (yield from self._publish_again(letter, publish)), ""
@@ -245,7 +247,7 @@ class DeadLetterService(Actor[LetterMessage]):
         return Published(letter.topic, 0, 0), ""
 
     def _publish_again(self, letter: DeadLetter, publish: Publish) -> Procedure[Published]:
-        """Publish with the message id that nodes of all versions use, if it is free."""
+        """Publish with the letter's usual message id, if it is free."""
         published: Published = yield self._publish(publish)
         # A record from before the failed one belongs to a letter with the same number on an earlier dead-letter topic.
         if published.seq <= letter.seq and published.index <= letter.index:

@@ -30,7 +30,8 @@ class ForeignClient(NodeClient):
     """
 
     def __init__(self, channels: JsonChannels, node_id: str) -> None:
-        super().__init__(cast(ChannelPool, channels), node_id, forwarded=False, as_json=True)  # unary calls only use the method `call`
+        # The cast is safe, because unary calls only use the method `call`.
+        super().__init__(cast(ChannelPool, channels), node_id, forwarded=False, as_json=True)
         self._channels = channels
 
     def write(self, address: str, op: str, data: bytes, timeout: float, trace: SpanContext | None = None) -> LightFuture:

@@ -25,16 +25,16 @@ from coterie.node.gocluster.client import ForeignClient
 from coterie.transport.bugs import bug_of
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 
-FROM: Final = "go-cluster"  # header of a record from a go-cluster leader: "<leader> <term> <seq>"
-# Bytes that may wait for the handler. Above this limit the stream is closed, and the leader sends the records again later.
+FROM: Final = "go-cluster"  # A record from a go-cluster leader has this header, with the value "<leader> <term> <seq>".
+# This many bytes may wait for the handler. Above this limit the stream is closed, and the leader sends the records again later.
 MOST_HELD: Final = 64 << 20
-MOST_RECORDS: Final = 256  # records in one call of the handler actor
-REMEMBERED: Final = 8192  # number of sequence numbers remembered per topic; more than go-cluster's window
-RETRY_PAUSE: Final = 0.5  # seconds before a stream or an acknowledgement is retried
-ASK_EVERY: Final = 2.0  # seconds between questions about the leader
-PATIENCE: Final = 2.0  # seconds to wait for an answer
+MOST_RECORDS: Final = 256  # One call of the handler actor takes at most this many records.
+REMEMBERED: Final = 8192  # The follower remembers this many sequence numbers per topic, which is more than go-cluster's window.
+RETRY_PAUSE: Final = 0.5  # A stream or an acknowledgement is retried after this many seconds.
+ASK_EVERY: Final = 2.0  # The follower asks who leads at this interval, in seconds.
+PATIENCE: Final = 2.0  # The follower waits this many seconds for an answer.
 
-LeaderReported = Callable[[int, str], object]  # (term, leader id); the id is "" if there is no leader
+LeaderReported = Callable[[int, str], object]  # The arguments are the term and the leader's id, which is "" if there is no leader.
 _NOBODY: Final = ("", 0)
 
 
@@ -113,9 +113,9 @@ class ForeignFollower(Actor[ForeignFollowerMessage]):
         self._topology = Topology()
         self._handler: Any = None
         self._following = _NOBODY
-        self._complained = _NOBODY  # the leader whose lost stream was last logged
-        self._leadership = _NOBODY  # the (leader, term) that `_taken` belongs to
-        self._taken: dict[str, ReceivedSeqs] = {}  # {topic: received sequence numbers}
+        self._complained = _NOBODY  # The last log line about a lost stream named this leader.
+        self._leadership = _NOBODY  # `_taken` belongs to this leader and term.
+        self._taken: dict[str, ReceivedSeqs] = {}  # This dict maps a topic to the sequence numbers received so far.
         self._stream: Any = None
         self._stream_id = 0
         self._open_at: float | None = None
@@ -282,7 +282,7 @@ class ForeignFollower(Actor[ForeignFollowerMessage]):
         if not taken.add(record.seq):
             self.counters["foreign records again"] += 1
             if taken.handled and not self._waiting and self._outstanding is None:
-                self._acks[record.topic] = taken.handled  # the leader did not receive the acknowledgement
+                self._acks[record.topic] = taken.handled  # The leader repeats the record, so it did not receive the acknowledgement.
             return
         self._waiting.append(record)
         self._held += len(record.data)
@@ -325,7 +325,7 @@ class ForeignFollower(Actor[ForeignFollowerMessage]):
         if handled:
             self._attempt = 1
             self._metrics.delivered(handled[0].topic, len(handled))
-        if not self._waiting or self._waiting[0] is not batch[0]:  # the stream has ended, so the leader sends the other records again
+        if not self._waiting or self._waiting[0] is not batch[0]:  # The stream has ended, so the leader sends the other records again.
             for record in batch[len(handled) :]:
                 record.forget()
             self._attempt = 1

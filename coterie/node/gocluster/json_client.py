@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     from grpclib.client import Channel
 
 
-IDLE_AFTER: Final = 300.0  # seconds after which an unused channel is closed
-JOIN_TIMEOUT: Final = 2.0  # seconds to wait for the thread of the event loop
+IDLE_AFTER: Final = 300.0  # An unused channel is closed after this many seconds.
+JOIN_TIMEOUT: Final = 2.0  # Closing waits this many seconds for the thread of the event loop.
 
 _CANCELLED: Final = CallResult(None, "CANCELLED", "this node is stopping; the request may have arrived", {}, sent=True)
 
@@ -78,7 +78,8 @@ class JsonChannels:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
         self._closed = False
-        self._peers: dict[tuple[str, str], _Peer] = {}  # {(address, id of the node that must answer): channel}; only for the loop's thread
+        # A channel's key is its address and the id of the node that must answer. Only the loop's thread uses this dict.
+        self._peers: dict[tuple[str, str], _Peer] = {}
 
     def call(
         self, address: str, method: str, request: bytes, timeout: float, on_done: Callable[[CallResult], None], metadata: Metadata = ()
@@ -174,9 +175,10 @@ class JsonChannels:
             return CallResult(None, "DEADLINE_EXCEEDED", "no answer in time", {}, sent=True)
         except (StreamTerminatedError, asyncio.IncompleteReadError) as error:
             return CallResult(None, "UNAVAILABLE", f"the connection was lost: {error}", {}, sent=True)
-        except (OSError, AddressError) as error:  # there was no connection
+        except (OSError, AddressError) as error:  # No connection was made, so the request was not sent.
             return CallResult(None, "UNAVAILABLE", str(error), {}, sent=False)
-        except Exception as error:  # noqa: BLE001 - grpclib raises various errors if the peer does not speak gRPC
+        except Exception as error:  # noqa: BLE001
+            # grpclib raises various errors if the peer does not speak gRPC.
             return CallResult(None, "UNKNOWN", f"{type(error).__name__}: {error}", {}, sent=True)
         finally:
             if peer is not None:
@@ -229,6 +231,6 @@ class JsonChannels:
             loop.run_until_complete(asyncio.wait(tasks) if tasks else asyncio.sleep(0))
             for peer in self._peers.values():
                 peer.channel.close()
-            loop.run_until_complete(asyncio.sleep(0))  # lets the transports close
+            loop.run_until_complete(asyncio.sleep(0))  # One more turn of the loop lets the transports close.
         finally:
             loop.close()

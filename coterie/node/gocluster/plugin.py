@@ -101,7 +101,7 @@ def _import_grpclib() -> bool:
     try:
         with IMPORTING:
             importlib.import_module("coterie.node.gocluster.json_channel")
-    except ImportError:  # another package may have installed a version that is too old
+    except ImportError:  # Another package may have installed a version of grpclib that is too old.
         return False
     return True
 

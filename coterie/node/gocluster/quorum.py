@@ -19,11 +19,11 @@ from coterie.actors.runtime import Actor, Crash, LightFuture, Ref
 from coterie.proto.errors import WireError
 from coterie.proto.roster import RosterCommand, RosterRow, decode_command, encode_command, removal
 
-CHECK_EVERY: Final = 5.0  # seconds between two comparisons of the roster with the quorum
-RETRY_PAUSE: Final = 1.0  # seconds to wait after a failed proposal
-POLL: Final = 0.1  # seconds between two checks for waiting publishes
-PATIENCE: Final = 0.3  # seconds that publishes must wait before a take-over; up to twice as long, depending on the node's id
-TAKE_OVER_EVERY: Final = 5.0  # seconds between two attempts to take over
+CHECK_EVERY: Final = 5.0  # The roster is compared with the quorum at this interval, in seconds.
+RETRY_PAUSE: Final = 1.0  # A failed proposal is retried after this many seconds.
+POLL: Final = 0.1  # Two checks for waiting publishes are this many seconds apart.
+PATIENCE: Final = 0.3  # Publishes must wait this many seconds before a take-over, or up to twice as long, depending on the node's id.
+TAKE_OVER_EVERY: Final = 5.0  # Two attempts to take over are this many seconds apart.
 
 
 def due(rows: Mapping[str, RosterRow], voters: Iterable[RosterMember]) -> list[RosterCommand]:
@@ -49,7 +49,7 @@ class TakeOvers:
 
     def __init__(self, node: str) -> None:
         self._patience = PATIENCE * (1 + zlib.crc32(node.encode()) / 2**32)
-        self._waits_for = ("", 0)  # the leader that keeps publishes waiting, and its term
+        self._waits_for = ("", 0)  # This pair holds the leader that keeps publishes waiting, and its term.
         self._since = self._not_before = 0.0
 
     def due(self, topology: Topology, waiting: bool, now: float) -> bool:
@@ -92,11 +92,11 @@ class SharedQuorum(Actor[Topology]):
         self._topology = Topology()
         self._check_at: float | None = None
         self._asking = False
-        self._under_way = 0  # number of proposed roster commands that are not committed yet
-        self._left_out: list[RosterRow] = []  # rows that the roster lacks, and for which a warning was logged
+        self._under_way = 0  # This many proposed roster commands are not committed yet.
+        self._left_out: list[RosterRow] = []  # The roster lacks these rows, and a warning about them was logged.
 
     def on_start(self) -> None:
-        self.flush()  # after a crash, `_check_at` is still set
+        self.flush()  # After a crash of this actor, `_check_at` is still set and needs a new timer.
 
     def on_receive(self, message: Topology) -> None:
         self._topology, self._check_at = message, time.monotonic()

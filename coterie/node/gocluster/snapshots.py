@@ -33,11 +33,12 @@ from coterie.proto.roster import RosterRow, decode_document
 from coterie.transport.logs import Log
 from coterie.transport.raft_server import ReplyHandle
 
-MOST_DOCUMENT: Final = 4 << 20  # bytes; enough for about ten thousand members
+MOST_DOCUMENT: Final = 4 << 20  # A roster may have this many bytes, which is enough for about ten thousand members.
 PUT_OFF: Final = "snapshots of hashicorp/raft put off"
-REACH_PATIENCE: Final = 10.0  # seconds to wait until the other node reports how far its state reaches
-SILENCE: Final = 120.0  # seconds between two parts of the state; the other node first writes its whole state to a file
-CHECK_EVERY: Final = 0.5  # seconds between checks of a transfer
+REACH_PATIENCE: Final = 10.0  # The other node has this many seconds to report how far its state reaches.
+# Two parts of the state may be this many seconds apart, since the other node first writes its whole state to a file.
+SILENCE: Final = 120.0
+CHECK_EVERY: Final = 0.5  # Two checks of a transfer are this many seconds apart.
 
 
 @attrs.define(frozen=True)
@@ -109,7 +110,8 @@ class GoSnapshots(ForeignSnapshots):
         self._search = search
         self._searching = False
         self._installing: LightFuture | None = None
-        self._waits: tuple[int, str] | None = None  # (index of the entry that this server needs, why it waits)
+        # This pair holds the index of the entry that this server needs, and the reason why it waits.
+        self._waits: tuple[int, str] | None = None
 
     @property
     def waits_for(self) -> str:
@@ -190,7 +192,7 @@ def _mismatch(mark: SnapshotMark, found: SnapshotMark, sender: str, term: int) -
     """
     if found.index < mark.index or found.term < mark.term or (found.index == mark.index and found.term != mark.term):
         return f"it ends at entry {found.index} of term {found.term}, but entry {mark.index} of term {mark.term} is needed"
-    if found.term > term:  # after a crash, the log would be behind the state machine
+    if found.term > term:  # With a state from a later term, the log would be behind the state machine after a crash.
         return f"it is of term {found.term}, but this server has only seen term {term}"
     if found.configuration_index > found.index:
         return f"its configuration is from entry {found.configuration_index}, which is after its end"
@@ -224,7 +226,8 @@ class StateSearch:
             return StateUnavailable(f"the snapshot of {snapshot.sender} is not a roster of go-cluster: {error}", retry=False)
         except OSError as error:
             return StateUnavailable(f"could not create a file for the state: {error}")
-        except Exception as error:  # noqa: BLE001 - a bug here must not leave the server without an answer
+        except Exception as error:  # noqa: BLE001
+            # A bug here must not leave the server without an answer.
             self._log.exception("could not ask the other nodes for their state")
             return StateUnavailable(f"could not ask for the state: {error}")
 
@@ -249,7 +252,8 @@ class StateSearch:
         Returns:
             The state, or a StateReach if the state ends before `at_least`, or a string that says why it did not arrive.
         """
-        content = tempfile.TemporaryFile(dir=self._directory, prefix="state-")  # noqa: SIM115 - the receiver closes a complete one
+        # The file outlives this method if it is complete, and the receiver closes it.
+        content = tempfile.TemporaryFile(dir=self._directory, prefix="state-")  # noqa: SIM115
         download = _Download(content, room_in(self._directory))
         ended = threading.Event()
 
@@ -304,7 +308,7 @@ class _Download:
             self._size += len(part)
             try:
                 self._content.write(part)
-            except (OSError, ValueError) as error:  # ValueError: the search has closed the file
+            except (OSError, ValueError) as error:  # A ValueError means that the search has closed the file.
                 self.problem = str(error)
 
     def end(self) -> StateEnd | None:

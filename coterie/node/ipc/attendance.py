@@ -49,7 +49,7 @@ def own_unit() -> str:
 def _runs(pid: int) -> bool:
     try:
         os.kill(pid, 0)
-    except PermissionError:  # a master often runs as root, and its workers don't
+    except PermissionError:  # The process exists. A web server's master often runs as root, and its workers don't.
         return True
     except OSError:
         return False

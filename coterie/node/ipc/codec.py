@@ -30,8 +30,8 @@ from coterie.proto.packing import small_packer
 from coterie.state import messages as shared_state
 from coterie.transport.bugs import REMOTE_FRAMES, remote_frames
 
-MAX_BYTES: Final = 256 << 20  # of one object
-MAX_TRACEBACK: Final = 4000  # characters
+MAX_BYTES: Final = 256 << 20  # One encoded object has at most this many bytes.
+MAX_TRACEBACK: Final = 4000  # A traceback is cut to this many characters.
 
 OBJECT, ERROR, CONTEXT, _FILE = range(1, 5)
 _CLASSES: Final[dict[str, type]] = {
@@ -40,7 +40,8 @@ _CLASSES: Final[dict[str, type]] = {
     for name, made in vars(module).items()
     if isinstance(made, type) and made.__module__ == module.__name__ and attrs.has(made)
 } | {"Traced": Traced}
-_CLASSES.update({made.__name__: made for made in shared_state.STATE_COMMANDS})  # some derive from the table of formats
+# Some command classes are generated from the table of formats, so the search above misses them.
+_CLASSES.update({made.__name__: made for made in shared_state.STATE_COMMANDS})
 _FIELDS: Final[dict[type, tuple[str, ...]]] = {
     made: tuple(field.name for field in attrs.fields(made) if "local" not in field.metadata)
     for made in _CLASSES.values()
@@ -80,7 +81,7 @@ def decoder(local: bool = True) -> msgpack.Unpacker:
 
 def decode(data: bytes, local: bool = True) -> Any:
     """Decode one object. Raises ValueError for garbage."""
-    return msgpack.unpackb(data, **_OPTIONS[local])  # an `Unpacker` would allocate 1 MB
+    return msgpack.unpackb(data, **_OPTIONS[local])  # `unpackb` is cheaper than an `Unpacker`, which would allocate 1 MB.
 
 
 def _default(value: Any) -> Any:
@@ -98,7 +99,7 @@ def _default(value: Any) -> Any:
         return msgpack.ExtType(_FILE, encode(value.give_away()))
     if isinstance(value, Path):
         return str(value)
-    if isinstance(value, tuple):  # it arrives as a tuple
+    if isinstance(value, tuple):  # The decoder turns the list back into a tuple.
         return list(value)
     if isinstance(value, str):
         return plain(value)
@@ -162,7 +163,7 @@ def _parts(error: BaseException, is_of_handler: bool = False) -> tuple[Any, ...]
         attributes = {name: value for name, value in vars(error).items() if isinstance(value, simple)}
         if not is_of_handler:
             return names, str(error), attributes, ""
-        attributes.pop("__notes__", None)  # they would arrive as a tuple, which `add_note` refuses
+        attributes.pop("__notes__", None)  # The notes would arrive as a tuple, which `add_note` refuses.
         return names, str(error), attributes, remote_frames(error, MAX_TRACEBACK)
     text = describe(error).removeprefix(f"{type(error).__name__}: ")
     return names, text, {}, remote_frames(error, MAX_TRACEBACK)
@@ -172,7 +173,7 @@ def build_error(names: tuple[str, ...], text: str, attributes: dict[str, Any], t
     """Return an error for the result of `_parts`."""
     made = _ERRORS.get(names[0]) or _foreign(names)
     error: BaseException = made.__new__(made)
-    error.args = (text,)  # some constructors build their text from other arguments
+    error.args = (text,)  # The constructor is skipped, because some build their text from other arguments.
     vars(error).update({"reason": ""} | attributes)
     if trace:
         vars(error)[REMOTE_FRAMES] = trace

@@ -38,32 +38,33 @@ from coterie.transport.stream import hang_up, limit_sends, send_all
 
 HEAD: Final = struct.Struct(">I")
 READ_BYTES: Final = 1 << 18
-BATCH_BYTES: Final = 1 << 22  # a frame ends with the array that exceeds this
-MAX_ITEM: Final = MAX_BYTES - BATCH_BYTES  # bytes of one array
+BATCH_BYTES: Final = 1 << 22  # A frame ends with the array that takes it beyond this many bytes.
+MAX_ITEM: Final = MAX_BYTES - BATCH_BYTES  # One encoded array has at most this many bytes.
 BATCH_ITEMS: Final = 1024
-DRAIN_INTERVAL: Final = 0.01  # seconds
+DRAIN_INTERVAL: Final = 0.01  # `drain` checks the connections at this interval, in seconds.
 # The application may have restored the default action of SIGPIPE, which ends the process.
 NO_SIGNAL: Final = getattr(socket, "MSG_NOSIGNAL", 0)
 AT_ONCE: Final = int(socket.MSG_DONTWAIT) | NO_SIGNAL
-RUN_LENGTH: Final = 256  # publishes in a run
-RUN_DATA: Final = 4096  # bytes of a publish in a run; a larger one gains little
-DIRECT_BYTES: Final = 1 << 16  # of a request on a `DirectConnection`; the socket takes that many at once
-MESSAGE_BYTES: Final = 1024  # memory that a waiting message takes besides its data
-MAX_UNREAD: Final = 512 << 20  # unsent bytes from which an error replaces each large answer; a small request can have a large answer
+RUN_LENGTH: Final = 256  # A run has at most this many publishes.
+RUN_DATA: Final = 4096  # A publish may join a run if its data has at most this many bytes. A larger one would gain little.
+DIRECT_BYTES: Final = 1 << 16  # A request on a `DirectConnection` has at most this many bytes, which the socket takes at once.
+MESSAGE_BYTES: Final = 1024  # A waiting message takes about this many bytes of memory besides its data.
+# Beyond this many unsent bytes, an error replaces each large answer. The limit is needed because a small request can have a large answer.
+MAX_UNREAD: Final = 512 << 20
 LOG: Final = Log("coterie.process")
 
 _ASK, _REPLY, _FAILED = range(3)
-_PUBLISH, _PUBLISHED = 3, 4  # the fields of the most frequent messages follow directly, which saves half of the time to encode them
-_RUN, _RUN_PUBLISHED = 5, 6  # publishes of one topic that wait together, and answers to them
+_PUBLISH, _PUBLISHED = 3, 4  # The fields of the most frequent messages directly follow these tags, which halves the time to encode them.
+_RUN, _RUN_PUBLISHED = 5, 6  # These tags mark a run, which is the publishes of one topic that wait together, and its answers.
 _DELIVER, _DELIVERED = 7, 8
-_CACHE = 9  # only on a `DirectConnection`, to a node that has announced it
-# These are the short forms for the shared state. A process sends them only to a local node that has announced them.
+_CACHE = 9  # Only a `DirectConnection` carries this tag.
+# These are the short forms for the shared state. A process sends them only to the node of its own host.
 _COMMAND, _READ = 10, 11
-_APPLIED = 12  # It answers only a `_COMMAND`, so the other side knows it.
+_APPLIED = 12  # This tag only answers a `_COMMAND`, so the other side is sure to know it.
 _COMMANDS: Final = {kind.__name__: kind for kind in STATE_COMMANDS}
 
-Item = list[Any] | bytes  # an array of simple values, or an encoded one
-Unanswered = Sequence[tuple[Any, LightFuture]]  # requests and the futures of their answers
+Item = list[Any] | bytes  # An item is an array of simple values, or an array that is already encoded.
+Unanswered = Sequence[tuple[Any, LightFuture]]  # Each pair holds a request and the future of its answer.
 
 
 class Connection:
@@ -80,14 +81,10 @@ class Connection:
         unsent: Bytes of memory in messages that the other side has not taken yet. The sender must limit them.
         local: Whether the other side runs on this machine, so that it may pass files.
         max_frame: The most bytes that the other side may send in one frame.
-        has_classes: See `Welcome`. An older node would close the connection at a publish with more fields.
-        has_short_state: See `Welcome`. An older node would close the connection at such a request.
     """
 
     local: ClassVar[bool] = True
     max_frame = MAX_BYTES
-    has_classes = False
-    has_short_state = False
 
     def __init__(
         self,
@@ -100,20 +97,23 @@ class Connection:
         self._sock, self._respond, self._on_closed, self._on_garbage = sock, respond, closed, on_garbage
         _connections.add(self)
         _prepare(sock)
-        self._green = bool(green.patcher())  # a green socket waits for room in spite of MSG_DONTWAIT, so only the writer sends
+        # A green socket waits for room in spite of MSG_DONTWAIT, so only the writer thread sends on it.
+        self._green = bool(green.patcher())
         self._numbers = itertools.count(1)
         self._asked: dict[int, tuple[Any, LightFuture]] = {}
-        self.alone = False  # whether nothing else came with the message that `respond` gets
-        self._unpacker: Any = None  # only the reader uses it
-        self._latest = 0  # the last request of the other side. Its answer is sent at once, since no further one is likely to follow soon
-        self._lock = threading.Lock()  # guards the fields below, and `_asked` against requests after the end
-        self._waiting: list[Item] = []  # not sent yet
+        self.alone = False  # This flag is true if nothing else arrived with the message that `respond` gets.
+        self._unpacker: Any = None  # Only the reader thread uses the unpacker.
+        # This is the number of the other side's last request. Its answer is sent at once, since no further one is likely to follow soon.
+        self._latest = 0
+        # The lock guards the fields below, and keeps requests out of `_asked` after the connection has ended.
+        self._lock = threading.Lock()
+        self._waiting: list[Item] = []  # These items are not sent yet.
         self.unsent = 0
-        self._run: list[Any] | None = None  # the last waiting item, if it is a run that further publishes may join
-        self._pack = encoder().pack  # faster than `encode`, but only for the thread that is sending
-        self._rest = b""  # the remainder of a partly sent frame
-        self._idle, self._closed = True, False  # idle: no thread sends
-        self._reported = False  # whether the reader has passed its last requests to `closed`
+        self._run: list[Any] | None = None  # This is the last waiting item, if it is a run that further publishes may join.
+        self._pack = encoder().pack  # This function is faster than `encode`, but only the thread that is sending may use it.
+        self._rest = b""  # These bytes are the remainder of a partly sent frame.
+        self._idle, self._closed = True, False  # The connection is idle while no thread sends.
+        self._reported = False  # This flag is true once the reader has passed its last requests to `closed`.
         self._wake: queue.SimpleQueue[None] = green.new_queue()
         self._writer = forks.own_thread(f"{name}-writer", self._write)
         self._reader = forks.own_thread(name, self._read)
@@ -125,7 +125,7 @@ class Connection:
             self._reader.start()
         except RuntimeError:
             self._closed = self._reported = True
-            self._wake.put(None)  # ends the writer
+            self._wake.put(None)  # This wake-up ends the writer thread.
             raise
 
     @property
@@ -165,8 +165,8 @@ class Connection:
         if message.__class__ is Publish and self._join_run(message, answer):
             return
         number = next(self._numbers)
-        try:  # a value that can't be encoded must raise here
-            item = encode(_request(number, message, self.has_classes, self.has_short_state))
+        try:  # The request is encoded here, so that the caller gets the error for a value that can't be encoded.
+            item = encode(_request(number, message, self.local))
         except (TypeError, ValueError, OverflowError) as error:
             answer.fail(InvalidRequest(f"{shown_name(message)}: a field has a wrong type or value: {error}"))
             return
@@ -202,12 +202,11 @@ class Connection:
             number, run = next(self._numbers), self._run
             self._asked[number] = message, answer
             if run is None or run[2] != topic or len(run[1]) == RUN_LENGTH:
-                run = self._run = [_RUN, [], topic, [], []] if self.has_classes else [_RUN, [], topic, []]
+                run = self._run = [_RUN, [], topic, [], []]
                 self._waiting.append(run)
             run[1].append(number)
             run[3].append(data)
-            if self.has_classes:
-                run[4].append(message.class_name)
+            run[4].append(message.class_name)
             self.unsent += len(data) + MESSAGE_BYTES
         return True
 
@@ -243,19 +242,21 @@ class Connection:
                     if self._idle:
                         self._idle = False
                         self._wake.put(None)
-                    return True  # the thread that is sending checks for more afterwards
+                    return True  # The thread that is sending checks for more items afterwards.
                 self._idle, sending = False, True
             data = item if item.__class__ is bytes else self._pack(item)
             frame = self._seal(HEAD.pack(len(data)) + data)
-            try:  # noqa: SIM105 - `suppress` is slow
-                sent.extend(map(self._sock.send, (frame,), (AT_ONCE,)))  # one call, so that no signal comes before `sent` has the result
-            except OSError:  # no room in the socket, or closed, which the reader notices
+            # `contextlib.suppress` would be too slow here.
+            try:  # noqa: SIM105
+                # One call sends and stores the result, so that no signal handler can run before `sent` has it.
+                sent.extend(map(self._sock.send, (frame,), (AT_ONCE,)))
+            except OSError:  # The socket has no room, or it is closed, which the reader notices.
                 pass
             with self._lock:
                 if sent == [len(frame)] and not self._waiting:
                     self._idle, sending = True, False
         finally:
-            if sending:  # the writer continues; no call may come before `put`
+            if sending:  # The writer thread sends the rest. No call may come before `put`, since a signal handler could raise there.
                 self._rest = frame[sent[0] :] if sent else frame
                 self._wake.put(None)
         return True
@@ -318,7 +319,7 @@ class Connection:
                 data = encode([_REPLY, number, value] if error is None else [_FAILED, number, error])
             if len(data) > self.max_item:
                 raise ValueError(f"it has {len(data)} bytes, and the limit is {self.max_item}")
-        except (TypeError, ValueError, OverflowError, OSError) as problem:  # OSError: of a `StateFile`
+        except (TypeError, ValueError, OverflowError, OSError) as problem:  # An OSError comes from a `StateFile` in the answer.
             data = encode([_FAILED, number, CoterieError(f"the answer can't be sent to another process: {problem}")])
         if self.unsent > MAX_UNREAD and len(data) > MESSAGE_BYTES:
             text = f"the answer was dropped, because {MAX_UNREAD >> 20} MiB already wait for this process; send fewer requests at once"
@@ -344,7 +345,8 @@ class Connection:
                     self._read_frame(stream, length)
         except OSError:
             pass
-        except Exception as error:  # noqa: BLE001 - garbage from the other process must not end this one
+        except Exception as error:  # noqa: BLE001
+            # Garbage from the other process must not end this process.
             self._refuse_garbage(error)
         finally:
             self.close()
@@ -354,12 +356,14 @@ class Connection:
             self._wake.put(None)
             self._writer.join()
             self._sock.close()
-            self._unpacker = None  # its buffer would wait for a full garbage collection, which is rare on a quiet node
+            # The unpacker's buffer would otherwise wait for a full garbage collection, which is rare on a quiet node.
+            self._unpacker = None
             self._report_unanswered()
 
     def _read_frame(self, stream: IO[bytes], length: int) -> None:
         unpacker = self._unpacker or decoder(self.local)
-        self._unpacker = unpacker if length <= BATCH_BYTES else None  # it would keep its memory
+        # The unpacker is dropped after a large frame, because it would keep that memory.
+        self._unpacker = unpacker if length <= BATCH_BYTES else None
         unpacker.feed(stream.read(length))
         items = tuple(unpacker)
         self.alone = len(items) == 1
@@ -373,7 +377,8 @@ class Connection:
     def _report_unanswered(self) -> None:
         """Pass the unanswered requests to `closed`, also those that come meanwhile."""
         while not self._reported:
-            unanswered = [self._asked.pop(number, None) for number in tuple(self._asked)]  # another thread may give one up
+            # A request may be missing, because another thread may give it up meanwhile.
+            unanswered = [self._asked.pop(number, None) for number in tuple(self._asked)]
             self._on_closed(self, [request for request in unanswered if request is not None])
             with self._lock:
                 self._reported = not self._asked
@@ -406,8 +411,8 @@ class Connection:
             if asked is not None:
                 asked[1].set(Published(topic, seq, index))
 
-    def _run_requested(self, numbers: Sequence[int], topic: str, data: Sequence[bytes], names: Sequence[str] = ()) -> None:
-        if len(numbers) != len(data) or len(names) not in (0, len(data)):
+    def _run_requested(self, numbers: Sequence[int], topic: str, data: Sequence[bytes], names: Sequence[str]) -> None:
+        if len(numbers) != len(data) or len(names) != len(data):
             raise ValueError(f"{len(names)} classes and {len(numbers)} numbers for {len(data)} publishes")
         self._latest = numbers[-1]
         run = PublishRun(topic, numbers, data, names)
@@ -440,7 +445,7 @@ def is_item_of_client(item: Any) -> bool:
         return False
     kind, number, content = item[:3]
     if kind == _RUN:
-        if len(item) != 4 and not (len(item) == 5 and item[4].__class__ is tuple):
+        if len(item) != 5 or item[4].__class__ is not tuple:
             return False
         data = item[3]
         if number.__class__ is not tuple or data.__class__ is not tuple or not 0 < len(data) <= RUN_LENGTH:
@@ -449,20 +454,20 @@ def is_item_of_client(item: Any) -> bool:
     if number.__class__ is not int:
         return False
     if kind == _PUBLISH:
-        return len(item) in (8, 10)
+        return len(item) == 10
     return len(item) == 3 and (kind in (_ASK, _REPLY, _DELIVERED) or (kind == _FAILED and isinstance(content, Exception)))
 
 
 def _prepare(sock: socket.socket) -> None:
     limit_sends(sock)
     with contextlib.suppress(OSError):
-        if sock.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF) < 2 * DIRECT_BYTES:  # macOS gives 8 KiB
+        if sock.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF) < 2 * DIRECT_BYTES:  # On macOS, the default send buffer has only 8 KiB.
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * DIRECT_BYTES)
 
 
 def _reader(sock: socket.socket, size: int) -> IO[bytes]:
     """Return a buffered file that reads the socket. Close it before the socket."""
-    if green.patcher() or sock.gettimeout() is not None:  # only the socket object can wait then
+    if green.patcher() or sock.gettimeout() is not None:  # With green threads or a timeout, only the socket object can wait for data.
         return cast("IO[bytes]", sock.makefile("rb", size))
     return open(sock.fileno(), "rb", size, closefd=False)
 
@@ -473,19 +478,16 @@ def _memory(item: Item) -> int:
     return sum(map(len, item[3])) + len(item[3]) * MESSAGE_BYTES if item[0] == _RUN else MESSAGE_BYTES
 
 
-def _request(number: int, message: Any, has_classes: bool, has_short_state: bool) -> list[Any]:
-    if has_short_state and message.__class__ is StateRead:
+def _request(number: int, message: Any, is_local: bool) -> list[Any]:
+    if is_local and message.__class__ is StateRead:
         return [_READ, number, message.op, message.data, message.timeout, message.consistency]
-    if has_short_state and message.__class__ in STATE_COMMANDS:
+    if is_local and message.__class__ in STATE_COMMANDS:
         c: StateCommand = message
         fields = c.op, c.data, c.session, c.number, c.timeout, c.moves, c.continues, c.frees, c.awaits
         return [_COMMAND, number, c.__class__.__name__, c.again, c.after, *fields]
     if message.__class__ is Publish:
         m = message
-        if has_classes:
-            return [_PUBLISH, number, m.topic, m.data, m.acks, m.message_id, m.headers, m.timeout, m.class_name, m.told]
-        message_id = m.told if m.told and m.message_id is None else m.message_id
-        return [_PUBLISH, number, m.topic, m.data, m.acks, message_id, m.headers, m.timeout]
+        return [_PUBLISH, number, m.topic, m.data, m.acks, m.message_id, m.headers, m.timeout, m.class_name, m.told]
     if message.__class__ is CallHandler and message.message.__class__ is Deliver and not (message.message.later or message.message.token):
         d: Deliver = message.message
         return [_DELIVER, number, message.number, d.topic, d.first_seq, d.records, d.index, d.time, d.attempt, d.node, d.trace, d.letters]
@@ -507,7 +509,7 @@ def _resolve(request: object, answer: LightFuture, kind: int, *content: Any) -> 
     elif kind == _DELIVERED:
         answer.set(Delivered(*content))
     elif kind == _FAILED and isinstance(request, StateBatch) and type(content[0]).__name__ == Unreadable.__name__:
-        answer.fail(unknown_batch(request))  # the node's own text names the class, which means nothing to users
+        answer.fail(unknown_batch(request))  # The error is replaced, because the node's own text names a class that means nothing to users.
     elif kind == _FAILED and isinstance(content[0], pykka.ActorDeadError):
         answer.fail(_of_dead_actor(request, content[0]))
     elif kind == _FAILED or isinstance(content[0], Unreadable):
@@ -524,7 +526,8 @@ def _of_dead_actor(request: object, error: pykka.ActorDeadError) -> Exception:
     inner = request.message if isinstance(request, Traced) else request
     if isinstance(inner, Apply) and inner.again:
         return Indeterminate(f"{shown_name(inner)}: the node is stopping; an earlier attempt may have taken effect")
-    if isinstance(inner, Request) and not isinstance(inner, GetFailure):  # that one asks whether the node lives
+    # `GetFailure` keeps the original error, because it asks whether the node is alive.
+    if isinstance(inner, Request) and not isinstance(inner, GetFailure):
         return NoQuorum(f"{shown_name(inner)} was not carried out, because the node is stopping; try again", reason="stopping")
     return error
 
@@ -577,28 +580,17 @@ class DirectConnection:
 
     Args:
         closed: Called with this connection and the unanswered request if the connection ends during a request.
-        has_cache: The node knows the short form of the cache's requests. An older one would close the connection.
-        has_classes, has_short_state: See `Connection`.
     """
 
-    backlog = 0  # requests wait in the threads that send them
+    backlog = 0  # Nothing queues here, because requests wait in the threads that send them.
 
-    def __init__(
-        self,
-        sock: socket.socket,
-        closed: Callable[[DirectConnection, Unanswered], object],
-        has_cache: bool = False,
-        has_classes: bool = False,
-        has_short_state: bool = False,
-    ) -> None:
-        self._sock, self._on_closed, self._has_cache = sock, closed, has_cache
-        self._has_classes = has_classes
-        self._has_short_state = has_short_state
+    def __init__(self, sock: socket.socket, closed: Callable[[DirectConnection, Unanswered], object]) -> None:
+        self._sock, self._on_closed = sock, closed
         _connections.add(self)
         _prepare(sock)
-        self._stream: Any = _reader(sock, DIRECT_BYTES)  # a read returns None after the timeout
+        self._stream: Any = _reader(sock, DIRECT_BYTES)  # A read of this stream returns None after the timeout.
         self._unpacker, self._pack = decoder(), encoder().pack
-        self._lock = threading.Lock()  # held during a request, and forever after the end
+        self._lock = threading.Lock()  # The lock is held during a request, and forever once the connection has ended.
         self._number = 0
         self._timeout = self._until = 0.0
         self._asked: Unanswered = ()
@@ -612,7 +604,7 @@ class DirectConnection:
         """End the connection at once."""
         self.closed = True
         hang_up(self._sock)
-        if self._lock.acquire(blocking=False):  # otherwise the thread that reads calls this method again
+        if self._lock.acquire(blocking=False):  # If a request holds the lock, its thread calls this method again.
             self._stream.close()
             self._sock.close()
 
@@ -631,14 +623,14 @@ class DirectConnection:
         """
         if not self._lock.acquire(blocking=False):
             return False
-        intact = False  # remains so if a signal handler raises an error, since a part of the answer may be lost then
+        intact = False  # The flag stays false if a signal handler raises an error, since a part of the answer may be lost then.
         try:
             self._number += 1
             try:
-                if self._has_cache and message.__class__ in (CacheRead, CacheChange) and len(message.data) < DIRECT_BYTES:
+                if message.__class__ in (CacheRead, CacheChange) and len(message.data) < DIRECT_BYTES:
                     data = self._pack([_CACHE, self._number, message.__class__ is CacheChange, message.data])
                 else:
-                    data = encode(_request(self._number, message, self._has_classes, self._has_short_state))
+                    data = encode(_request(self._number, message, is_local=True))
             except (TypeError, ValueError, OverflowError):
                 data = b""
             if not 0 < len(data) <= DIRECT_BYTES:
@@ -658,7 +650,9 @@ class DirectConnection:
         finally:
             self._asked = ()
             if not intact:
-                self.close()  # before another thread can ask: msgpack below 1.2.1 may crash if it decodes on after an error
+                # The connection closes before another thread can ask, since msgpack below 1.2.1 may crash if it keeps decoding after an
+                # error.
+                self.close()
             self._lock.release()
             if self.closed:
                 self.close()
@@ -673,7 +667,7 @@ class DirectConnection:
         """
         if timeout != self._timeout:
             self._timeout = timeout
-            seconds = max(timeout, 0.001)  # 0 would mean forever
+            seconds = max(timeout, 0.001)  # A timeout of 0 would wait forever.
             # With `settimeout`, each read would wait for the GIL twice.
             self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("ll", int(seconds), int(seconds % 1 * 1e6)))
         try:
@@ -711,9 +705,9 @@ def drain(timeout: float) -> None:
 def _after_fork() -> None:
     for connection in tuple(_connections):
         _connections.discard(connection)
-        number = connection._sock.detach()  # `close` would wait for the reader's file, which no thread closes here
+        number = connection._sock.detach()  # `sock.close` would wait for the reader's file, which no thread closes in the child.
         if number >= 0:
-            os.close(number)  # otherwise the child's copy would hide the parent's exit from the node
+            os.close(number)  # The child's copy of the socket would hide the parent's exit from the node.
 
 
 forks.reset_after_fork(_after_fork)

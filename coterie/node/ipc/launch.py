@@ -37,16 +37,17 @@ from coterie.transport.logs import Log
 from coterie.transport.socket_paths import MAX_SOCKET_PATH, short_temporary_directory
 
 SOCKET: Final = "node.sock"
-LOCK_POLL: Final = 0.02  # seconds between attempts of a greenlet to lock the directory
-RETRY_PAUSE: Final = 0.05  # seconds before the next attempt after a node has ended
-GUEST_PAUSE: Final = 1.0  # seconds in which the service can start the next node, before a guest with other settings does
-OUTPUT: Final = "node.log"  # the output of the node's process, once it has started
-# Settings that concern only the service's process, not the node.
+LOCK_POLL: Final = 0.02  # A caller that polls for the directory's lock tries at this interval, in seconds.
+RETRY_PAUSE: Final = 0.05  # After a node has ended, a process waits this many seconds before it tries again.
+GUEST_PAUSE: Final = 1.0  # The service has this many seconds to start the next node, before a guest with other settings does.
+OUTPUT: Final = "node.log"  # The node's process writes its output to this file once it has started.
+# These settings concern only the service's process, not the node.
 LOCAL: Final = frozenset(
     {"app_handlers", "on_leader_change", "on_election_start", "on_election_end", "isolation", "switch_interval", "worker", "token_file"}
     | {"trace_keys", *WORKER_DEFAULTS}
 )
-_DEFAULTS: Final = {field.name: field.default for field in attrs.fields(Config)}  # other values are explicit anyway
+# Only a setting with its default value needs to be marked as explicit, since any other value shows that.
+_DEFAULTS: Final = {field.name: field.default for field in attrs.fields(Config)}
 # `ps e` would show the secret and the archive's key.
 # The others would be read again, even where a keyword or a flag has replaced an invalid one.
 _WITHHELD: Final = frozenset(f"COTERIE_{name.upper()}" for name in ("secret", "archive_key", *WORKER_DEFAULTS))
@@ -101,7 +102,7 @@ def connect(directory: Path, patience: float = math.inf) -> socket.socket | None
 
 def _connects_within(sock: socket.socket, path: str, patience: float) -> bool:
     until = time.monotonic() + patience
-    sock.setblocking(False)  # even closed connections stay in the listen queue of a node that hangs
+    sock.setblocking(False)  # A blocking connect could hang, since even closed connections stay in the listen queue of a node that hangs.
     while True:
         with contextlib.suppress(BlockingIOError):
             sock.connect(path)
@@ -187,13 +188,15 @@ class Launcher:
                 with contextlib.suppress(Unreachable):
                     return connect_or_start(self._config, may_start=False), ""
                 time.sleep(RETRY_PAUSE)
-            if not self.requested:  # an operator restarts a node to apply new settings, and the service may have only guests
+            # The old settings apply unless an operator has asked for the restart. That is meant to apply new ones, even if the service has
+            # only guests.
+            if not self.requested:
                 return connect_or_start(self._with_settings(self.working)), ""
         try:
             return connect_or_start(self._config, self.may_start), ""
         except (ConfigError, BindFailed, StorageError) as error:
             if self.working is not None:
-                with contextlib.suppress(CoterieError):  # then the settings are not the cause
+                with contextlib.suppress(CoterieError):  # If the working settings fail too, the new ones are not the cause.
                     return connect_or_start(self._with_settings(self.working), self.may_start), str(error)
             raise
 
@@ -215,7 +218,8 @@ def _start(config: Config, lock: int, again: bool = False) -> None:
     The node keeps `lock` until then, even if this process ends.
     The messages have a length prefix because another thread may fork now. Its child would keep the pipes open, so EOF might never come.
     """
-    if getattr(sys, "frozen", False):  # `sys.executable` is the application, which would start itself again and again
+    # In a frozen application, `sys.executable` is the application, which would start itself again and again.
+    if getattr(sys, "frozen", False):
         remedy = "a frozen application can't start another process for the node; use 'thread', or run the node with `coterie run`"
         raise ConfigError("isolation", config.isolation, remedy)
     if green.only_in_main_thread("subprocess"):
@@ -233,7 +237,7 @@ def _start(config: Config, lock: int, again: bool = False) -> None:
                 stdin=subprocess.PIPE,
                 stdout=output,
                 stderr=output,
-                start_new_session=True,  # Ctrl+C in a terminal must not end the node before the service
+                start_new_session=True,  # Ctrl+C in a terminal must not end the node before the service.
                 pass_fds=(lock, writing),
                 env={name: value for name, value in os.environ.items() if name not in _WITHHELD},
             )
@@ -243,7 +247,8 @@ def _start(config: Config, lock: int, again: bool = False) -> None:
             raise StorageError(f"{text}; set sys.executable to the Python interpreter, or run the node with `coterie run`") from None
         finally:
             os.close(writing)
-        if not preloading.in_master():  # that thread would outlast the loading, and uWSGI reaps its children itself
+        # A preloading master gets no such thread. The thread would outlast the loading, and uWSGI reaps its children itself.
+        if not preloading.in_master():
             forks.own_thread("coterie/node-process", partial(_await_end, process, config)).start()
         assert process.stdin is not None
         with os.fdopen(reading, "rb") as answers, contextlib.suppress(BrokenPipeError):
@@ -253,7 +258,8 @@ def _start(config: Config, lock: int, again: bool = False) -> None:
             answer = read_with_length(answers)
         output.seek(0)
         text = output.read()[-1000:].decode(errors="replace").strip() or "it wrote no message"
-    if not answer and not again and CrashFile(Path(config.data_dir)).read():  # the next node checks its files first
+    # After a crash, a second start is worth trying, because that node checks its files first.
+    if not answer and not again and CrashFile(Path(config.data_dir)).read():
         _start(config, lock, again=True)
         return
     if not answer:
@@ -280,12 +286,12 @@ def listen(directory: Path) -> socket.socket:
 
     The caller has locked the directory.
     """
-    (directory / SOCKET).unlink(missing_ok=True)  # left by a node that was killed
+    (directory / SOCKET).unlink(missing_ok=True)  # A node that was killed may have left its socket.
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         with _short_path(directory) as short:
             sock.bind(f"{short}/{SOCKET}")
-        (directory / SOCKET).chmod(0o600)  # nobody can connect before `listen`
+        (directory / SOCKET).chmod(0o600)  # The mode is set in time, because nobody can connect before `listen`.
         sock.listen(128)
     except BaseException:
         sock.close()
@@ -310,7 +316,7 @@ def lock_directory(directory: Path, patience: float = math.inf) -> int:
     Waits while another process holds the lock. Returns the lock for `unlock`. Raises BlockingIOError after `patience` seconds.
     """
     until = time.monotonic() + patience
-    polls = patience < math.inf or green.patcher()  # waiting in the kernel would stop all greenlets
+    polls = patience < math.inf or green.patcher()  # Under green threads, waiting in the kernel would stop all greenlets.
     lock = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
         while True:

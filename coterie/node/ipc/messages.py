@@ -15,15 +15,15 @@ from coterie.state.messages import WatchMap, WatchOwned
 class Hello:
     """The first message of a process.
 
-    Returns Welcome, after events for the current leader and members.
+    Returns Welcome, after events for the current leader and members. Raises ConfigError, VersionMismatch.
 
     Attributes:
         settings: The fields of its `Config` that concern the node.
         log_level: The lowest level of the log records that it wants.
-        process: Its name as an owner of locks and runs. "": an earlier version, which owns none.
-        falls_back: Whether it starts a node with `Welcome.settings` if none starts with its own.
-        failure: Why it had to do so for this node, or "".
-        guest: The node ignores its settings and its version, and never restarts for it.
+        process: Its name as an owner of locks and runs.
+        falls_back: It starts a node with `Welcome.settings` if none starts with its own. Only a node of the oldest supported release reads it.
+        failure: Why it had to fall back for this node, or "".
+        guest: The node never restarts for its settings or its version.
         reloader: The id of a process that replaces this one, such as a server's master, or 0. The node stays as long as that process.
         unit: The result of `attendance.own_unit`. "": that of the node.
         child: It runs the functions of another process, and ends with that one.
@@ -32,10 +32,10 @@ class Hello:
 
     version: str
     pid: int
-    settings: dict[str, Any] = attrs.field(repr=False)  # They include the secret and the keys.
+    settings: dict[str, Any] = attrs.field(repr=False)  # The settings stay out of `repr`, because they include the secret and the keys.
     log_level: int
     process: str = ""
-    falls_back: bool = False
+    falls_back: bool = True
     failure: str = ""
     guest: bool = False
     reloader: int = 0
@@ -54,10 +54,8 @@ class Welcome:
         differing: Names of settings that differ from those of the node.
         settings: The settings of the node, if some differ.
         problem: Why no node can start with the settings of the process, or "".
-        has_cache: The node's version has the cache.
-        has_classes: The node takes the class of a publish, and the id of a `tell`.
         mirror_reader: The number under which the process counts its hits in the cache's mirror. None: it gets no mirror.
-        has_short_state: The node takes commands and reads of the shared state in their short forms.
+        has_cache, has_classes, has_short_state: Always true. Only a process of the oldest supported release reads them.
     """
 
     version: str
@@ -66,10 +64,10 @@ class Welcome:
     differing: tuple[str, ...] = ()
     settings: dict[str, Any] | None = attrs.field(default=None, repr=False)
     problem: str = ""
-    has_cache: bool = False
-    has_classes: bool = False
     mirror_reader: int | None = None
-    has_short_state: bool = False
+    has_cache: bool = True
+    has_classes: bool = True
+    has_short_state: bool = True
 
 
 @attrs.define(eq=False)
@@ -213,11 +211,11 @@ class Access:
     """The addresses and the credentials of a node, for a process of the same user.
 
     Attributes:
-        security: Its id, its secret and its settings for TLS, by their names in `Config`. None if the node is too old to tell.
+        security: Its id, its secret and its settings for TLS, by their names in `Config`.
     """
 
     addresses: dict[str, str]
-    security: dict[str, Any] | None = attrs.field(repr=False)
+    security: dict[str, Any] = attrs.field(repr=False)
 
 
 @attrs.define(eq=False)
@@ -290,7 +288,7 @@ class ClientWelcome:
     history: str
     index: int
     time: float
-    has_classes: bool = False
+    has_classes: bool = True
 
 
 @attrs.define(eq=False)

@@ -23,7 +23,7 @@ from coterie.node.ipc.connection import AT_ONCE, NO_SIGNAL, Connection, encode_t
 from coterie.node.ipc.launch import connect, with_length
 from coterie.node.ipc.messages import OpenMirror
 
-PATIENCE: Final = 10.0  # seconds for the node's answer, and between two attempts
+PATIENCE: Final = 10.0  # A process waits this many seconds for the node's answer, and as long between two attempts.
 _TIME: Final = struct.Struct("<d")
 
 _readers: Final[weakref.WeakSet[MirrorReader]] = weakref.WeakSet()
@@ -52,14 +52,14 @@ class MirrorAccess:
             return self._reader.get(cache, keys, now)
         if now >= self._fetch_at:
             self._fetch_at = now + PATIENCE
-            with contextlib.suppress(RuntimeError):  # the system refuses a thread
+            with contextlib.suppress(RuntimeError):  # The system may refuse to create a thread.
                 run_in_thread("coterie/cache-mirror", self._fetch)
         return None
 
     def _fetch(self) -> None:
         with contextlib.suppress(OSError, CoterieError):
             self._reader = fetch_mirror(self._directory, self._number)
-            self._fetch_at = math.inf  # a refusal is final
+            self._fetch_at = math.inf  # The process never asks again, because a refusal is final.
 
 
 def fetch_mirror(directory: Path, number: int) -> MirrorReader | None:
@@ -72,12 +72,13 @@ def fetch_mirror(directory: Path, number: int) -> MirrorReader | None:
         sock.settimeout(PATIENCE)
         began = clock.now()
         sock.sendall(with_length(encode_tell(OpenMirror(LAYOUT, offsets))), NO_SIGNAL)
-        sock.recv(1, socket.MSG_PEEK)  # eventlet's `recvmsg` doesn't wait
+        sock.recv(1, socket.MSG_PEEK)  # The peek waits for the answer, because eventlet's `recvmsg` doesn't wait.
         data, control, _, _ = sock.recvmsg(_TIME.size, socket.CMSG_SPACE(2 * descriptors.itemsize), socket.MSG_CMSG_CLOEXEC)
     for _, _, content in control:
         descriptors.frombytes(content)
     try:
-        if len(descriptors) != 2 or not began <= _TIME.unpack(data)[0] <= clock.now():  # a library may fake either clock
+        # The two processes must agree on the time, and a library may fake either clock.
+        if len(descriptors) != 2 or not began <= _TIME.unpack(data)[0] <= clock.now():
             return None
         reader = MirrorReader(descriptors[0], descriptors[1], number)
         _readers.add(reader)
@@ -111,10 +112,12 @@ def clock_offsets() -> str | None:
     own = Path("/proc/self")
     with contextlib.suppress(OSError):
         try:
-            namespace = (own / "ns/time").readlink()  # after `setuid`, a process may not list that directory
+            # The code reads the link directly, since a process may not list that directory after `setuid`.
+            namespace = (own / "ns/time").readlink()
         except FileNotFoundError:
-            return "" if (own / "ns").is_dir() else None  # the kernel has no such namespaces, or /proc is missing
-        if namespace == (own / "ns/time_for_children").readlink():  # the file describes the latter
+            return "" if (own / "ns").is_dir() else None  # If `ns` exists, the kernel has no time namespaces. Otherwise /proc is missing.
+        # `timens_offsets` describes the children's namespace, so it only helps if that is also ours.
+        if namespace == (own / "ns/time_for_children").readlink():
             return (own / "timens_offsets").read_text()
     return None
 

@@ -19,11 +19,13 @@ from coterie.transport.errors import TlsError
 from coterie.transport.tls_stream import TlsSession
 
 PROTOCOL: Final = 1
-HEARTBEAT: Final = 1.0  # seconds between the heartbeats of each side
-OVERDUE: Final = 2.0  # seconds of silence after which a client looks for another node, and a node no longer renews its leases
-SILENCE: Final = 6.0  # seconds of silence after which each side closes the connection
+HEARTBEAT: Final = 1.0  # Each side sends a heartbeat at this interval, in seconds.
+# After this many seconds of silence, a client looks for another node, and a node no longer renews the client's leases.
+OVERDUE: Final = 2.0
+SILENCE: Final = 6.0  # Each side closes the connection after this many seconds of silence.
 READ_BYTES: Final = 1 << 16
-MAX_CLIENT_FRAME: Final = 32 << 20  # bytes; as for gRPC, and enough for the largest `max_payload`
+# A client's frame has at most this many bytes, as with gRPC. That is enough for the largest `max_payload`.
+MAX_CLIENT_FRAME: Final = 32 << 20
 
 
 class RemoteConnection(Connection):
@@ -68,7 +70,7 @@ class RemoteConnection(Connection):
     def _seal(self, frames: bytes) -> bytes:
         try:
             return frames if self.session is None else self.session.seal(frames)
-        except ssl.SSLError:  # the session has ended
+        except ssl.SSLError:  # The TLS session has ended.
             self.close()
             return b""
 
@@ -81,9 +83,10 @@ class RemoteConnection(Connection):
         if session is None:
             return self._receive_raw()
         while not text and not session.ended:
-            data, self._begun = self._receive_raw() if self._begun else None, True  # None: what came with the handshake
+            # The first call passes None, so that the session returns the data that came with the handshake.
+            data, self._begun = self._receive_raw() if self._begun else None, True
             try:
-                text, _ = session.open(data)  # the next heartbeat takes along what TLS itself has to send
+                text, _ = session.open(data)  # The next heartbeat takes along any bytes that TLS itself has to send.
             except ssl.SSLError as error:
                 self.error = session.explain(error)
                 return b""

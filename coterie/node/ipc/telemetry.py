@@ -20,11 +20,12 @@ from coterie.actors.tracing import TRACING
 from coterie.transport import logs
 from coterie.transport.quota import Quota
 
-MAX_WAITING: Final = 1000  # log records that wait for a process
+MAX_WAITING: Final = 1000  # At most this many log records wait for a process.
 MAX_WAITING_BYTES: Final = 8 << 20
 _SIMPLE: Final = (str, int, float, bool, type(None))
 _FORMATTER: Final = logging.Formatter()
-_SETTING_PROVIDER: Final = forks.ProcessLock()  # each connected process has a thread, and OpenTelemetry warns of a second provider
+# The lock is needed because each connected process has a thread, and OpenTelemetry warns of a second provider.
+_SETTING_PROVIDER: Final = forks.ProcessLock()
 
 
 @attrs.define(eq=False)
@@ -89,7 +90,8 @@ class LogForwarder(logging.Handler):
         super().__init__()
         self._otherwise = otherwise
         self._forward: Callable[[Any], bool] | None = None
-        self._waiting: collections.deque[tuple[Logged, logging.LogRecord, int]] = collections.deque()  # with the bytes of each
+        # Each entry holds the message, its log record and its size in bytes.
+        self._waiting: collections.deque[tuple[Logged, logging.LogRecord, int]] = collections.deque()
         self._quota = Quota(MAX_WAITING, MAX_WAITING_BYTES)
 
     def start(self, forward: Callable[[Any], bool]) -> None:
@@ -106,7 +108,7 @@ class LogForwarder(logging.Handler):
         if record.exc_info:
             fields["exc_text"] = _FORMATTER.formatException(record.exc_info)
         size = logs.RECORD_BYTES + sum(len(value) for value in fields.values() if isinstance(value, str))
-        while not self._quota.take(size):  # keep the latest records
+        while not self._quota.take(size):  # A full queue drops its oldest records.
             self._quota.release(self._waiting.popleft()[2])
         self._waiting.append((Logged(fields), record, size))
         if self._forward is None:
@@ -194,7 +196,7 @@ class _RecordedSpan:
 
     def end(self, when: int) -> None:
         provider, message = trace.get_tracer_provider(), self._message
-        processor = getattr(provider, "_active_span_processor", None)  # the SDK has no public way to export a span of another process
+        processor = getattr(provider, "_active_span_processor", None)  # The SDK has no public way to export a span of another process.
         if processor is None:
             return
         from opentelemetry.sdk.trace import ReadableSpan

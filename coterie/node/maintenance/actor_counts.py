@@ -17,7 +17,7 @@ from coterie.actors.buffer.contract import BufferWrite, NewState, ReplicationBuf
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.buffer.snapshot_check import BatchRun
 from coterie.actors.buffer.storage import Row
-from coterie.actors.disk.lmdb_env import Identity
+from coterie.actors.disk.lmdb_format import Identity
 from coterie.node.maintenance.backup import Verified
 from coterie.node.maintenance.pending import ActorCounts, count_actors, replayed
 from coterie.node.maintenance.stopped import stopped_node
@@ -37,7 +37,7 @@ def in_directory(directory: Path, buffer_path: Path | None) -> ActorCounts | Non
 
 def in_backup(verified: Verified) -> ActorCounts | None:
     """Count in a temporary copy of the backup's shared state."""
-    if not _may_have_actors(verified):  # a large backlog of tasks would be copied for nothing
+    if not _may_have_actors(verified):  # Without this check, a large backlog of tasks would be copied for nothing.
         return None
     content = verified.content
     with tempfile.TemporaryDirectory() as scratch, closing(LmdbBuffer.open(Path(scratch), Identity("scratch", "scratch"))) as buffer:

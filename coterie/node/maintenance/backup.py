@@ -25,7 +25,7 @@ from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.buffer.snapshot_check import Content
 from coterie.actors.delivery.positions import KeptPositions
 from coterie.actors.disk.data_dir import HANDLERS_FILE, LOCK_FILE, NODE_FILE, keep_owner, make_directory, new_node_directory
-from coterie.actors.disk.lmdb_env import HARMLESS
+from coterie.actors.disk.lmdb_opening import HARMLESS
 from coterie.actors.disk.platform_files import names_in
 from coterie.actors.errors import StorageError
 from coterie.actors.raft.follower import KNOWN_KINDS
@@ -45,7 +45,7 @@ from coterie.proto.errors import WireError
 from coterie.proto.raft_messages import COMMAND, Configuration, LogEntry
 from coterie.proto.record_batch import decode_timed, is_shared, kind_of
 
-APPEND: Final = 4096  # entries per transaction
+APPEND: Final = 4096  # One transaction appends this many log entries.
 
 
 def take(directory: Path, buffer_path: Path | None, out: IO[bytes], tell: Tell) -> backup.BackupHeader:
@@ -224,7 +224,7 @@ def restore(
         undo.callback((directory / HANDLERS_FILE).unlink, missing_ok=True)
         kept = KeptPositions(directory / HANDLERS_FILE)
         for name, cursors in verified.handlers.positions.items():
-            kept.keep(name, cursors if keep_cursors else {})  # without a position, a handler begins with the first retained record
+            kept.keep(name, cursors if keep_cursors else {})  # Without a position, a handler begins with the first retained record.
         kept.cut(verified.ends)
         keep_owner(where)
         undo.pop_all()

@@ -28,7 +28,7 @@ def newest_write(buffer: ReplicationBuffer) -> float | None:
     newest, after = 0, ""
     while topics := buffer.topics(after, 1024):
         for name, topic in topics:
-            with suppress(Gap):  # retention has just removed the batch
+            with suppress(Gap):  # Retention may have just removed the batch.
                 last = buffer.read(name, topic.next_seq - 1, 1, 1) if topic.batches else []
                 newest = max([newest, *(time_of(batch.data) for batch in last)])
         after = topics[-1][0]
@@ -53,7 +53,7 @@ class BackupPositions:
     @classmethod
     def of(cls, positions: KeptPositions, buffer: ReplicationBuffer) -> BackupPositions:
         """Read the positions of a node. Raises StorageError."""
-        next_command = buffer.state(COMMANDS_TOPIC).cursor  # first, because the rows of later commands do no harm
+        next_command = buffer.state(COMMANDS_TOPIC).cursor  # The cursor is read before the rows, because rows of later commands do no harm.
         rows = [unpack_row(data) for _, data in buffer.results()]
         blocks = list(row_blocks([index, session, number, None, dropped] for index, session, number, _, dropped in rows)) if rows else []
         return cls(positions.everything(), next_command if rows else 0, blocks)

@@ -37,7 +37,7 @@ from coterie.actors.buffer.format import (
     unpack_topic,
 )
 from coterie.actors.buffer.lmdb_buffer import STATES
-from coterie.actors.disk.lmdb_env import META, unseal
+from coterie.actors.disk.lmdb_format import META, unseal
 from coterie.actors.disk.lmdb_view import LmdbView
 from coterie.actors.replication.message_ids import DEDUPE_WINDOW
 from coterie.node.maintenance.findings import Reporter
@@ -50,8 +50,8 @@ from coterie.proto.roster import decode_document
 from coterie.proto.topic_command import decode_rules
 from coterie.state.table_kinds import prefix_of
 
-STEP: Final = 1024  # batches between two reports of progress
-ROWS_STEP: Final = 1 << 16  # the same for rows
+STEP: Final = 1024  # The check reports its progress after this many batches.
+ROWS_STEP: Final = 1 << 16  # The check reports its progress after this many rows.
 
 T = TypeVar("T")
 
@@ -100,7 +100,7 @@ class BufferCheck:
         self._view, self._report = view, report
         self._buffer = BufferSummary()
         self._topics: dict[int, _Topic] = {}
-        self._beyond = 0  # number of batches from entries after the last applied one
+        self._beyond = 0  # This many batches come from log entries after the last applied one.
 
     def run(self) -> BufferSummary:
         self._check_meta()
@@ -193,7 +193,7 @@ class BufferCheck:
         what = f"topic {topic.name!r}: the batch at seq {seq}"
         batch = report.unpack("checksum", what, key, value, lambda body: unpack_batch(topic.name, seq, body))
         if batch is None:
-            topic.next_seq = seq + 1  # its number of records is unknown, so the next batch is reported as a gap
+            topic.next_seq = seq + 1  # The damaged batch has an unknown number of records, so the next batch is reported as a gap.
             return
         topic.next_seq = seq + batch.count
         topic.size += len(batch.data)
@@ -275,7 +275,7 @@ class BufferCheck:
             what = f"block {count} of {the_state}"
             block = report.unpack("state", what, key, value, unpack_document)
             if block is None:
-                return  # the size of this block is unknown, so the check of the total size below would fail too
+                return  # The size of this block is unknown, so the check of the total size below would fail too.
             count += 1
             size += len(block)
             try:
@@ -303,7 +303,7 @@ class BufferCheck:
         """Check the rows of the shared state. The node deletes those of the other table."""
         buffer = self._buffer
         head = self._meta("the head of the shared state", KEY_SHARED, unpack_rows_head) if STATE_TOPIC in buffer.states else None
-        references = References(self._view, self._report)  # It reports a head that should name rows.
+        references = References(self._view, self._report)  # The constructor reports a head that should name rows but doesn't.
         if head is None:
             return
         counts: Counter[bytes] = Counter()
@@ -325,7 +325,7 @@ class BufferCheck:
         self._report.progress(head.rows, head.rows)
         if buffer.rows != head.rows:
             self._report.damage("row", f"the shared state has {buffer.rows} rows, but its head says {head.rows}")
-        elif counts.total() == head.rows:  # the table of a damaged row is unknown
+        elif counts.total() == head.rows:  # The counts are compared only if all rows are intact, since a damaged row's table is unknown.
             references.check_counts(counts)
 
     def _check_results(self) -> None:

@@ -25,7 +25,7 @@ from coterie.actors.disk.data_dir import (
     locked_for_reading,
     read_node,
 )
-from coterie.actors.disk.lmdb_env import DATA_FILE, KEY_FORMAT, KEY_INCARNATION, KEY_NODE, META, Damaged, Identity, Layout, unpack_format
+from coterie.actors.disk.lmdb_format import DATA_FILE, KEY_FORMAT, KEY_INCARNATION, KEY_NODE, META, Damaged, Identity, Layout, unpack_format
 from coterie.actors.disk.lmdb_view import LmdbView
 from coterie.actors.disk.os_errors import Inaccessible
 from coterie.actors.disk.platform_files import is_of_platform
@@ -50,7 +50,7 @@ T = TypeVar("T")
 Document = dict[str, Any]
 
 WHERE: Final = "data directory"
-MOST_OF_A_KIND: Final = 20  # a badly damaged file can have a finding for each record
+MOST_OF_A_KIND: Final = 20  # The report lists this many findings of a kind, since a badly damaged file can have one for each record.
 KINDS: Final = {COMMAND: "commands", NOOP: "no-ops", BARRIER: "barriers", CONFIGURATION: "configurations"}
 # -P ignores a directory `coterie` in the working directory.
 READER: Final = [sys.executable, "-P", "-m", "coterie.node.maintenance.check"]
@@ -176,7 +176,7 @@ def _check_part(path: Path, layout: Layout, identity: Identity | None, report: R
         elsewhere = "; if the node has a repl_buffer_dir, add --repl-buffer-dir" if layout is lmdb_buffer.LAYOUT else ""
         report.damage("missing", f"{path / DATA_FILE} is missing{elsewhere}", f"Check that first. {REPLACE}" if elsewhere else REPLACE)
         return None
-    report.progress(0, 0)  # names the part, in case LMDB crashes at once
+    report.progress(0, 0)  # This report names the part, in case LMDB crashes at once.
     try:
         with contextlib.closing(LmdbView.open(path, layout)) as view:
             if not _check_owner(view, identity, report):
@@ -237,7 +237,7 @@ def _check_start(directory: Path, buffer_path: Path | None, node_id: str, log: L
                     f"the buffer has a snapshot up to entry {node.last[0]}, and the log ends at {log.last}: the next start continues the log after the snapshot",
                 )
                 return
-    except Damaged:  # the checks of the log and the buffer have already reported this
+    except Damaged:  # The checks of the log and the buffer have already reported this damage.
         pass
     except Inaccessible:
         raise
@@ -291,7 +291,7 @@ def _read(path: Path, buffer_path: Path | None) -> Iterator[tuple[str, Any]]:
             raise
     if (finding := finding_of_exit(where, reader.returncode)) is not None:
         yield "finding", attrs.asdict(finding)
-    elif reader.returncode < 0:  # the signal came from outside, and says nothing about the files
+    elif reader.returncode < 0:  # The signal came from outside, and says nothing about the files.
         name = signal.Signals(-reader.returncode).name
         raise StorageError(f"{path}: the process that reads it was killed ({name}); check that it has enough memory, and try again")
     elif reader.returncode > 0:
@@ -302,11 +302,11 @@ def main(arguments: Sequence[str]) -> None:
     directory, *buffer = map(Path, arguments)
     size = 0
     for path in (directory / "raft", directory / "buffer", *buffer):
-        with contextlib.suppress(OSError):  # the check reports it
+        with contextlib.suppress(OSError):  # The check itself reports a file that it can't read.
             size += (path / DATA_FILE).stat().st_size
 
     def tell(where: str, done: int, total: int) -> None:
-        if done <= total:  # otherwise a scan may be going in circles
+        if done <= total:  # A scan beyond its total may be going in circles, so it gets no more processor time.
             limit_processor_time(size)
         _write("progress", (where, done, total))
 

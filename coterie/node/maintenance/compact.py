@@ -17,8 +17,9 @@ from typing import NamedTuple
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.disk import rewriting
 from coterie.actors.disk.data_dir import DataDir, least_free, read_node
-from coterie.actors.disk.flush import flush
-from coterie.actors.disk.lmdb_env import COPY_FILE, DATA_FILE, Identity, LmdbStore, sync_directory
+from coterie.actors.disk.flush import flush, sync_directory
+from coterie.actors.disk.lmdb_format import COPY_FILE, DATA_FILE, Identity
+from coterie.actors.disk.lmdb_store import LmdbStore
 from coterie.actors.disk.os_errors import storage_errors
 from coterie.actors.disk.remedies import REPLACE
 from coterie.actors.errors import DiskFull, StorageError
@@ -53,7 +54,7 @@ def compact(directory: Path, buffer_path: Path | None, scratch: Path | None = No
     with closing(DataDir.open(directory, node_id)) as held, closing(LmdbLog.open(held.raft_path, held.identity)) as log:
         of_log = None
         with suppress(_NoRoom):
-            of_log = _replace(log, scratch)  # first, since its copy is small, and may make room for the other one
+            of_log = _replace(log, scratch)  # The log comes first, since its copy is small, and may make room for the buffer's.
         of_buffer = _compact_buffer(held.buffer_path(buffer_path or ""), held.identity, scratch)
         return [of_log or _replace(log, scratch), of_buffer]
 
@@ -86,7 +87,7 @@ def finish_interrupted(directory: Path, buffer_path: Path | None, scratch: Path)
 
 def _compact_buffer(path: Path, identity: Identity, scratch: Path | None) -> Compacted:
     rounds: list[Compacted] = []
-    while True:  # even deleting needs room, which each round makes for the next one
+    while True:  # Even deleting needs room, which each round makes for the next one.
         with closing(LmdbBuffer.open(path, identity)) as buffer:
             deleted_all = _delete_unused_rows(buffer)
             latest = _replace(buffer, scratch)
@@ -146,10 +147,11 @@ def _replace_through(store: LmdbStore, scratch: Path) -> None:
     file = store.path / DATA_FILE
     if file.is_symlink():
         raise StorageError(f"{file}: is a link, which --scratch-dir doesn't overwrite; free space on its disk instead")
-    name = f"coterie-{store.identity.incarnation_id[:8]}-{file.stat().st_ino}"  # several nodes may share a scratch directory
+    # The name identifies the node and the file, because several nodes may share a scratch directory.
+    name = f"coterie-{store.identity.incarnation_id[:8]}-{file.stat().st_ino}"
     part = scratch / f"{name}.part"
     try:
-        part.unlink(missing_ok=True)  # a crash may have left it
+        part.unlink(missing_ok=True)  # A crash may have left a partial copy.
         _write_copy(store, part, 0o600)
         copy = part.replace(scratch / f"{name}-{_digest(part)}.mdb")
     finally:
@@ -163,7 +165,7 @@ def _write_copy(store: LmdbStore, copy: Path, mode: int) -> None:
     original = (store.path / DATA_FILE).stat()
     with os.fdopen(os.open(copy, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as out:
         store.copy_to(out.fileno())
-        with suppress(PermissionError):  # some volumes have fixed modes and owners
+        with suppress(PermissionError):  # Some volumes have fixed modes and owners.
             os.fchmod(out.fileno(), mode)
             os.fchown(out.fileno(), original.st_uid, original.st_gid)
         flush(out.fileno())
@@ -173,10 +175,11 @@ def _write_copy(store: LmdbStore, copy: Path, mode: int) -> None:
 def _overwrite(file: Path, copy: Path) -> None:
     """Fill a renamed database from its copy, and give it its name back."""
     try:
-        sync_directory(file.parent)  # a half-written file must never have the old name
+        sync_directory(file.parent)  # The rename must be durable first, because a half-written file must never have the old name.
         with copy.open("rb") as source, os.fdopen(os.open(file, os.O_WRONLY | os.O_NOFOLLOW), "wb") as out:
-            out.truncate(copy.stat().st_size)  # not to zero, or another program could take the blocks that the data needs
-            flush(out.fileno())  # a copy-on-write file system needs the freed blocks
+            # The file is not cut to zero, because another program could then take the blocks that the data needs.
+            out.truncate(copy.stat().st_size)
+            flush(out.fileno())  # A copy-on-write file system needs the freed blocks for the writes below.
             shutil.copyfileobj(source, out)
             out.flush()
             flush(out.fileno())

@@ -15,7 +15,8 @@ from coterie.proto.command import ORIGIN_BYTES, STATE_TOPIC, encode_command
 from coterie.proto.raft_codec import encode_configuration
 from coterie.proto.raft_messages import COMMAND, CONFIGURATION, NONVOTER, VOTER, Configuration, LogEntry, Server
 from coterie.proto.record_batch import encode_batch, encode_entry
-from coterie.state.commands import Command, SkipRevisions, encode
+from coterie.state.codec import encode
+from coterie.state.commands import Command, SkipRevisions
 from coterie.state.jobs.commands import SkipMissedRuns
 from coterie.transport.addresses import parse_address
 from coterie.transport.errors import AddressError

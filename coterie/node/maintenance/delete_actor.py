@@ -19,9 +19,11 @@ from coterie.node.maintenance.stores import read_entries
 from coterie.proto.command import ORIGIN_BYTES, STATE_TOPIC, encode_command
 from coterie.proto.raft_messages import COMMAND, LogEntry
 from coterie.proto.record_batch import encode_batch, encode_entry
-from coterie.state.commands import BreakLock, Command, encode
-from coterie.state.durable.commands import DeleteActor, unknown_actor
+from coterie.state.codec import encode
+from coterie.state.commands import BreakLock, Command
+from coterie.state.durable.commands import DeleteActor
 from coterie.state.durable.keys import DELETE_STEP
+from coterie.state.durable.replies import unknown_actor
 from coterie.state.positions import PREFIX
 
 

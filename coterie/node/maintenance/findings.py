@@ -10,12 +10,12 @@ from typing import TypeVar
 
 import attrs
 
-from coterie.actors.disk.lmdb_env import unpack_sealed
+from coterie.actors.disk.lmdb_format import unpack_sealed
 from coterie.actors.disk.remedies import REPLACE
 
 T = TypeVar("T")
 
-Tell = Callable[[str, int, int], object]  # called with the name of a part, how many of its records are done, and how many there are
+Tell = Callable[[str, int, int], object]  # The arguments are the name of a part, the number of its records that are done, and their total.
 
 
 @attrs.define(frozen=True)

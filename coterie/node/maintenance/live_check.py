@@ -27,15 +27,15 @@ from coterie.node.maintenance.live_steps import BUFFER, LOG, Answer, Position, R
 from coterie.node.maintenance.tree_check import finding_of_exit
 
 STEP_SECONDS: Final = 0.1
-OPEN_PATIENCE: Final = 1.0  # seconds for which writes may wait for the child
-PATIENCE: Final = 60.0  # seconds for the child's imports, or for a step
-POLL: Final = 0.02  # seconds
-ATTEMPTS: Final = 5  # of one step
-LONGEST_PAUSE: Final = 300.0  # seconds
+OPEN_PATIENCE: Final = 1.0  # Writes may wait this many seconds for the child to begin a step.
+PATIENCE: Final = 60.0  # The child has this many seconds for its imports, or for a step.
+POLL: Final = 0.02  # A read from the child times out after this many seconds, so that a stop is noticed.
+ATTEMPTS: Final = 5  # An interrupted step gets this many attempts.
+LONGEST_PAUSE: Final = 300.0  # The pause between two steps lasts at most this many seconds.
 
 _MAIN: Final = "import sys; sys.path[:] = {path!r}; from coterie.node.maintenance.live_steps import serve; serve()"
 
-Progress = dict[str, Position | None]  # by store. None: it is done
+Progress = dict[str, Position | None]  # This dict maps a store to the position of its check, or to None if that check is done.
 
 
 class _Interrupted(Exception):
@@ -98,7 +98,7 @@ class _Reader:
     _child: subprocess.Popen[bytes]
 
     def __init__(self, stop: threading.Event) -> None:
-        self.spent = 0.0  # seconds that the last step took
+        self.spent = 0.0  # The last step took this many seconds.
         self._stop = stop
         self._cleanup = ExitStack()
         self._socket: socket.socket | None = None
@@ -112,7 +112,7 @@ class _Reader:
             try:
                 answer = self._attempt(self._socket or self._start(), environment, request)
             except _Interrupted:
-                self.close()  # its pages may be reused now, so neither its answer nor its crash would mean anything
+                self.close()  # The child's pages may be reused now, so neither its answer nor its crash would mean anything.
             except _Ended:
                 code = self._child.wait()
                 self.close()
@@ -157,7 +157,7 @@ class _Reader:
         while True:
             while b"\n" in self._received:
                 line, _, self._received = self._received.partition(b"\n")
-                if line.startswith(b'{"position"'):  # a `sitecustomize` may print other lines
+                if line.startswith(b'{"position"'):  # A `sitecustomize` module may print other lines.
                     return msgspec.json.decode(line, type=Answer)
             if must_end.is_set() or self._stop.is_set() or time.monotonic() > deadline:
                 raise _Interrupted

@@ -22,7 +22,8 @@ import msgspec
 
 from coterie.actors.buffer import lmdb_buffer
 from coterie.actors.buffer.format import KEY_TABLES, ROW_TABLES
-from coterie.actors.disk.lmdb_env import CORRUPT, DATA_FILE, Damaged, unseal
+from coterie.actors.disk.lmdb_format import DATA_FILE, Damaged, unseal
+from coterie.actors.disk.lmdb_opening import CORRUPT
 from coterie.actors.disk.lmdb_view import LmdbView
 from coterie.actors.errors import StorageError
 from coterie.actors.raft import lmdb_log
@@ -44,9 +45,9 @@ MOST_FINDINGS: Final = 20
 class Position(msgspec.Struct):
     """Where the check of a store continues."""
 
-    table: int = 0  # in `Layout.all_databases`
-    start: bytes = b""  # the lowest unread key
-    last: bytes = b""  # of the topic or list of `start`, when a step first ended there
+    table: int = 0  # This is an index into `Layout.all_databases`.
+    start: bytes = b""  # This is the lowest unread key.
+    last: bytes = b""  # This was the last key of the topic or list that contains `start`, when a step first ended there.
 
 
 class Request(msgspec.Struct):
@@ -59,10 +60,10 @@ class Request(msgspec.Struct):
 class Answer(msgspec.Struct):
     """The child sends an empty one once it has started, and once a step has begun."""
 
-    position: Position | None = None  # None after the last step
+    position: Position | None = None  # The position is None after the last step.
     findings: list[Finding] = []
-    failure: str = ""  # says nothing about the file
-    disagreement: Finding | None = None  # the first that `may_be_bug`. The search for damage continues
+    failure: str = ""  # This text describes a failure of the check itself, which says nothing about the file.
+    disagreement: Finding | None = None  # This is the first finding that `may_be_bug`. The search for damage continues after it.
 
     def add(self, finding: Finding) -> None:
         if finding.may_be_bug:
@@ -139,7 +140,7 @@ def _list_of(table: str, key: bytes) -> bytes:
 def _step(request: Request) -> Answer:
     answer = Answer()
     report = Reporter(request.where, answer.add, lambda *_: None)
-    layout = attrs.evolve(LAYOUTS[request.where], metasync=False)  # or each step would check the meta pages
+    layout = attrs.evolve(LAYOUTS[request.where], metasync=False)  # With `metasync`, each step would check the meta pages.
     view = None
     try:
         with closing(LmdbView.open(Path(os.fsdecode(request.path)), layout)) as view:
@@ -165,16 +166,16 @@ def _send(answer: Answer) -> None:
 
 
 def _receive(requests: queue.SimpleQueue[bytes]) -> None:
-    # Not `sys.stdin`, whose lock would turn an exception of the main thread into SIGABRT.
+    # This thread avoids `sys.stdin`, whose lock would turn an exception of the main thread into SIGABRT.
     with suppress(OSError), open(0, "rb", closefd=False) as lines:
         for line in lines:
             requests.put(line)
-    os._exit(0)  # the node has ended
+    os._exit(0)  # The end of the input means that the node has ended.
 
 
 def serve() -> None:
     """Answer each line of the standard input, until the node closes it."""
-    os.set_blocking(0, True)  # the application may have set a default timeout for its sockets
+    os.set_blocking(0, True)  # The input may be non-blocking if the application has set a default timeout for its sockets.
     requests: queue.SimpleQueue[bytes] = queue.SimpleQueue()
     threading.Thread(target=_receive, args=(requests,), daemon=True).start()
     _send(Answer())

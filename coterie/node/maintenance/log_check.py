@@ -11,7 +11,7 @@ from typing import Final, TypeVar
 
 import attrs
 
-from coterie.actors.disk.lmdb_env import META
+from coterie.actors.disk.lmdb_format import META
 from coterie.actors.disk.lmdb_view import LmdbView
 from coterie.actors.raft.follower import KNOWN_KINDS
 from coterie.actors.raft.log import Doubt, HardState
@@ -33,7 +33,7 @@ from coterie.proto.errors import WireError
 from coterie.proto.raft_codec import decode_configuration
 from coterie.proto.raft_messages import CONFIGURATION, Configuration, LogEntry
 
-STEP: Final = 4096  # entries between two reports of progress
+STEP: Final = 4096  # The check reports its progress after this many entries.
 
 T = TypeVar("T")
 
@@ -68,7 +68,7 @@ class LogCheck:
     def __init__(self, view: LmdbView, report: Reporter) -> None:
         self._view, self._report = view, report
         self._log = LogSummary()
-        self._configurations: dict[int, LogEntry] = {}  # the configuration entries in the log, by index
+        self._configurations: dict[int, LogEntry] = {}  # This dict holds the log's configuration entries by index.
 
     def run(self) -> LogSummary:
         self._check_meta()

@@ -10,11 +10,11 @@ from coterie.actors.raft.recovery import NEW
 from coterie.actors.state_file import NAMED
 
 CHECKED_FILE: Final = "checked.json"
-UNHANDLED_FILE: Final = "unhandled.txt"  # in an old buffer, which only an operator may then delete
-STANDING_FILE: Final = "standing"  # in the buffer: how its shared state compares with that of the other replicas
-REPLACED_FILE: Final = "replaced"  # in the buffer: its first shared state must come from another node
-TERMS_FILE: Final = "terms.json"  # with an archive: how far each term has reached
-LOST_FILE: Final = "lost.json"  # the losses of a salvage, until `coterie recover` has shown them
+UNHANDLED_FILE: Final = "unhandled.txt"  # This file marks an old buffer with unhandled records, which only an operator may delete.
+STANDING_FILE: Final = "standing"  # This file in the buffer says how its shared state compares with that of the other replicas.
+REPLACED_FILE: Final = "replaced"  # This file in the buffer says that its first shared state must come from another node.
+TERMS_FILE: Final = "terms.json"  # A node with an archive records in this file how far each term has reached.
+LOST_FILE: Final = "lost.json"  # This file holds the losses of a salvage, until `coterie recover` has shown them.
 
 _NAMES: Final = node_id.HARMLESS | {
     data_dir.NODE_FILE,

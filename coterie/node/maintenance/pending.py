@@ -19,7 +19,7 @@ from coterie.proto.errors import WireError
 from coterie.proto.raft_messages import COMMAND, LogEntry
 from coterie.proto.record_batch import content_of, decode_timed, is_shared
 from coterie.state.commits import stored_state
-from coterie.state.durable.commands import TIMED_WAITS
+from coterie.state.durable.journal_values import TIMED_WAITS
 from coterie.state.durable.node_waits import OpenWait
 from coterie.state.jobs import schedules
 from coterie.state.jobs.table import RUNNING, JobRecord
@@ -78,7 +78,8 @@ def pending_work(buffer: ReplicationBuffer, entries: Iterable[LogEntry], now: in
         state = replayed(buffer, entries)
         with contextlib.closing(state.tables):
             actors = count_actors(state, now)
-    except Exception as error:  # noqa: BLE001 - the list is only advice, and must never prevent a restore
+    except Exception as error:  # noqa: BLE001
+        # The list is only advice, and must never prevent a restore.
         return Pending([], {}, {}, str(error))
     runs = [run for _, job in sorted(state.jobs.items()) for run in _pending_runs(job, now)]
     counts = {name: {each: queue.counts[each] for each in ("running", "waiting", "delayed")} for name, queue in state.tasks.queues.items()}
@@ -126,7 +127,7 @@ def replayed(buffer: ReplicationBuffer, entries: Iterable[LogEntry]) -> SharedSt
             command = decode_command(record)
         except UnknownCommand:
             raise
-        except WireError:  # every node skips it
+        except WireError:  # Every node skips a command that it can't decode.
             continue
         verdict = None if command.session is None else sessions.decide(index, command.session, command.number)
         if verdict is None or (verdict.row is not None and not verdict.again):
@@ -152,7 +153,7 @@ def commands_in(entries: Iterable[LogEntry]) -> Iterator[tuple[bytes, int, float
     """Like `commands_from`, for entries of the log."""
     for entry in entries:
         if entry.kind == COMMAND and is_shared(entry.data or b""):
-            with contextlib.suppress(WireError):  # every node skips such an entry
+            with contextlib.suppress(WireError):  # Every node skips an entry that it can't decode.
                 for batch in decode_timed(entry.data or b"")[1]:
                     if batch.topic == STATE_TOPIC:
                         yield from ((content_of(record)[0], entry.index, batch.time / 1000) for record in batch.records)

@@ -15,7 +15,7 @@ from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.delivery.positions import KeptPositions
 from coterie.actors.disk.data_dir import CACHE_FILE, HANDLERS_FILE, POSITIONS_FILE, RESERVE, DataDir
 from coterie.actors.disk.flush import flush
-from coterie.actors.disk.lmdb_env import DATA_FILE
+from coterie.actors.disk.lmdb_format import DATA_FILE
 from coterie.actors.disk.platform_files import paths_below
 from coterie.actors.errors import StorageError
 from coterie.actors.raft.lmdb_log import LmdbLog
@@ -112,7 +112,7 @@ def recover(directory: Path, buffer_path: Path | None, configuration: Configurat
             copy_directory(directory, buffer_path, copy_to, tell)
         with closing(LmdbLog.open(held.raft_path, held.identity)) as log:
             with closing(LmdbBuffer.open(held.buffer_path(buffer_path or ""), held.identity)) as buffer:
-                finish_installation(log, buffer.mark())  # otherwise the next start would finish the installation, and drop the new entry
+                finish_installation(log, buffer.mark())  # Otherwise the next start would finish the installation, and drop the new entry.
                 ends = {topic: stored.next_seq for topic, stored in buffer.load().topics.items()}
                 for name in (POSITIONS_FILE, HANDLERS_FILE):
                     KeptPositions(directory / name).cut(ends)
@@ -120,7 +120,7 @@ def recover(directory: Path, buffer_path: Path | None, configuration: Configurat
                 raise StorageError(f"{directory}: the log has changed since it was read; no new configuration was set; try again")
             log.append(planned.entries, planned.hard_state[1])
             if planned.doubt is not None:
-                log.settle()  # otherwise this server would never vote, because no other server can send it the lost entries
+                log.settle()  # Without `settle`, this server would never vote, because no other server can send it the lost entries.
     return planned
 
 
@@ -166,5 +166,5 @@ def _files_to_copy(directory: Path, buffer_path: Path | None, target: Path) -> l
         databases = [part / store / DATA_FILE for store in ("raft", "buffer", ".")]
         others = [file for file in paths_below(part) if not file.is_symlink()]
         files |= {to / file.relative_to(part): file for file in (*databases, *others) if file.is_file()}
-    files.pop(target / CACHE_FILE, None)  # it has sessions, and the copy may stay for long
+    files.pop(target / CACHE_FILE, None)  # The cache is left out, because it holds sessions, and the copy may be kept for a long time.
     return [(file, to) for to, file in files.items()]

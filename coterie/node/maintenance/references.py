@@ -16,20 +16,22 @@ import msgpack
 import msgspec
 
 from coterie.actors.buffer.format import KEY_SHARED, block_key, unpack_document, unpack_rows_head, unpack_state
-from coterie.actors.disk.lmdb_env import META, unpack_sealed, unseal
+from coterie.actors.disk.lmdb_format import META, unpack_sealed, unseal
 from coterie.actors.disk.lmdb_view import LmdbView
 from coterie.node.maintenance import row_check, wait_check
 from coterie.node.maintenance.findings import Reporter
 from coterie.node.maintenance.stored_rows import StoredRows
 from coterie.proto.command_state import CHUNKS, decode_block
 from coterie.proto.errors import WireError
-from coterie.state import state as _state  # noqa: F401 - it imports all declarations of tables
+
+# Importing `state` loads the declarations of all tables.
+from coterie.state import state as _state  # noqa: F401
 from coterie.state.durable import asks, journal_entries, letters, mailbox, node_waits, receipts, timers
 from coterie.state.durable import key_tables as key_rows
-from coterie.state.durable.commands import ActorRecord
 from coterie.state.durable.key_tables import mail_key, row_key
 from coterie.state.durable.keys import decode_row
 from coterie.state.durable.letters import FATES, FATES_IN_ROW, NUMBERS, OPEN_LETTERS, Fate
+from coterie.state.durable.replies import ActorRecord
 from coterie.state.durable.table import NAMED_STATES
 from coterie.state.durable.timers import Due, due_key, timer_key
 from coterie.state.map_tables import MAP_ROWS
@@ -45,7 +47,7 @@ _ID: Final = TaskRecord.__struct_fields__.index("id")
 _UNDECODABLE: Final = (ValueError, TypeError, LookupError, WireError, msgspec.DecodeError, msgpack.UnpackException)
 
 
-Targets = Iterator[tuple[bytes, bytes | None]]  # each key that a row needs, with its value if the row determines it
+Targets = Iterator[tuple[bytes, bytes | None]]  # Each pair holds a key that a row needs, and its value if the row determines it.
 
 
 class References:
@@ -65,14 +67,15 @@ class References:
         self._rows = 0
         self._counts: dict[bytes, int] = {}
         self._stores: dict[bytes, str] = {}
-        self._in_memory: set[str] = set()  # the tasks that have no row
+        self._in_memory: set[str] = set()  # These tasks have no row.
         self._last_letter = 0
-        self._letter_bytes: Counter[bytes] = Counter()  # by table: the stored sum, less the letters that were checked
-        self._checked: Counter[bytes] = Counter()  # rows of letters and fates, by table
-        self._open_fates = 0  # in those
-        self._unknown: set[str] = set()  # the tables that were reported as such
-        self._counters: dict[bytes, key_rows.Counters] = {}  # by the digest of their class
-        self._callers: set[bytes] = set()  # The digests of the actor and of the key for each caller with an open ask.
+        # For each table, this is the stored sum of bytes, less the bytes of the letters checked so far.
+        self._letter_bytes: Counter[bytes] = Counter()
+        self._checked: Counter[bytes] = Counter()  # This counts the checked rows of letters and fates, by table.
+        self._open_fates = 0  # The checked rows of fates show this many open letters.
+        self._unknown: set[str] = set()  # These tables were already reported as unknown.
+        self._counters: dict[bytes, key_rows.Counters] = {}  # The key is the digest of the actor's class.
+        self._callers: set[bytes] = set()  # This set holds the digests of the actor and the key of each caller with an open ask.
         try:
             self._load(view.get(META, KEY_SHARED) or b"")
         except _UNDECODABLE:
@@ -84,7 +87,7 @@ class References:
     def _load(self, sealed: bytes) -> None:
         head = unpack_sealed(KEY_SHARED, sealed, unpack_rows_head)
         if head is None:
-            if any(kind == "tables" for kind, *_ in islice(self._state(sealed), 3)):  # At most two rows come before that one.
+            if any(kind == "tables" for kind, *_ in islice(self._state(sealed), 3)):  # At most two rows come before the row "tables".
                 self._report.damage("state", "the shared state has tables, but its head names no rows")
             return
         self._rows = head.rows
@@ -138,7 +141,8 @@ class References:
             value = self._view.get(self.table, target)
             if value is None:
                 self._report.damage("reference", f"a row of {table_name(key)} refers to a missing row of {table_name(target)}")
-            elif expected is not None and unseal(target, value) not in (expected, None):  # the scan reports a wrong checksum
+            elif expected is not None and unseal(target, value) not in (expected, None):
+                # A wrong checksum is ignored here, because the scan reports it.
                 self._report.damage("reference", f"a row of {table_name(key)} contradicts its row of {table_name(target)}")
 
     def _report_unknown(self, key: bytes) -> None:
@@ -307,7 +311,7 @@ def _targets_of_head(actor: bytes, head: key_rows.Head) -> Targets:
 def _targets_of_journals(kind: Kind[Any], key: bytes, row: Any) -> Targets:
     """Yield the targets of journals. A row of `ORPHANS` may outlast its own."""
     actor = kind.actor_in(key)
-    party = key[1:33]  # the digests of the actor and of its key
+    party = key[1:33]  # These bytes are the digests of the actor and of its key.
     match kind:
         case journal_entries.JOURNALS:
             if row.letter_at:

@@ -18,7 +18,9 @@ from coterie.actors.buffer.contract import BufferWrite
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.delivery.positions import KeptPositions
 from coterie.actors.disk.data_dir import HANDLERS_FILE, RESERVE, DataDir, write_durably
-from coterie.actors.disk.lmdb_env import CORRUPT, DATA_FILE, Damaged, sync_directory
+from coterie.actors.disk.flush import sync_directory
+from coterie.actors.disk.lmdb_format import DATA_FILE, Damaged
+from coterie.actors.disk.lmdb_opening import CORRUPT
 from coterie.actors.disk.os_errors import storage_errors
 from coterie.actors.disk.rewriting import refuse_unfinished
 from coterie.actors.errors import StorageError
@@ -32,10 +34,11 @@ from coterie.node.maintenance.stores import BACKLOG, REPLACE, STOPPED, Stores, f
 from coterie.proto.command import CHANNELS
 
 NO_PEERS: Final = "it knows no other node; on a single host, keep its files, and use `coterie restore` with a backup and a new directory"
-REQUESTED: Final = "an operator has asked to replace its files"  # stands for the damage of the buffer
+# A requested replacement uses this text in place of a description of the buffer's damage.
+REQUESTED: Final = "an operator has asked to replace its files"
 
-# Takes the voters (None: the log can't tell), and whether the node can't run without a repair. Returns why the others can't give this
-# node a good copy, or "" if they can.
+# The function takes the voters, or None if the log can't name them, and whether the node needs a repair to run. It returns why the others
+# can't give this node a good copy, or "" if they can.
 AskPeers = Callable[[list[str] | None, bool], str]
 
 
@@ -159,13 +162,13 @@ def lacks_room(stores: Sequence[Path], reserve: int | None) -> str:
     Args:
         reserve: `Config.disk_reserve`, which a snapshot from the leader never uses. None: the new files may fill the disk.
     """
-    disks: dict[int, dict[Path, int]] = {}  # {device: {store: bytes}}
+    disks: dict[int, dict[Path, int]] = {}  # This dict maps a device to the size in bytes of each store on it.
     for store in stores:
-        with contextlib.suppress(OSError):  # a missing file needs no room
+        with contextlib.suppress(OSError):  # A missing file needs no room.
             file = (store / DATA_FILE).stat()
             disks.setdefault(store.stat().st_dev, {})[store] = file.st_blocks * 512
     for sizes in disks.values():
-        with contextlib.suppress(OSError):  # the directory is gone, which the supervisor reports
+        with contextlib.suppress(OSError):  # The directory may be gone, which the supervisor reports.
             usage = shutil.disk_usage(next(iter(sizes)))
             kept_free = 0 if reserve is None else min(max(reserve, RESERVE), usage.total // SHARE)
             missing = sum(sizes.values()) + kept_free - usage.free
@@ -213,7 +216,8 @@ def _open(directory: DataDir, buffer_path: Path) -> Stores:
 
 def _try_open(directory: DataDir, buffer_path: Path) -> tuple[Stores | None, dict[str, str]]:
     """Return the stores, or else the damage that prevents opening them."""
-    if _is_empty(buffer_path) and (directory.raft_path / DATA_FILE).exists():  # a first start creates the buffer before the log
+    # An empty buffer beside a log is damage, because a first start creates the buffer before the log.
+    if _is_empty(buffer_path) and (directory.raft_path / DATA_FILE).exists():
         return None, {BUFFER: f"{buffer_path / DATA_FILE} is empty"}
     try:
         return _open(directory, buffer_path), {}
@@ -271,20 +275,22 @@ class _Repair:
             drops_log = log.first_index > 1 or self._is_requested
             has_all = not drops_log and log.doubt() is None and configuration.get(identity.node_id) is not None
         voters = [server.id for server in configuration.voters()]
-        if has_all:  # a replay of its own log may use the reserve, if the node can't run otherwise
+        if has_all:  # A replay of the node's own log may use the disk reserve, if the node can't run otherwise.
             obstacle = cannot_replace(self._buffer_path) or lacks_room([self._buffer_path], None if needed else self._reserve)
         else:
             obstacle = self._ask_peers(voters, needed) or self._cannot_take_snapshot()
         if not self._may_proceed(obstacle, needed):
             return ""
         lost = self._prepare_buffer()
-        if drops_log:  # before the buffer moves, since only its damage makes the next start continue
+        # The log is dropped before the buffer moves, since only the buffer's damage makes the next start continue the repair.
+        if drops_log:
             recovery.salvage(path, identity, (0, 0), empty=True)
         return f"it restores its buffer from {'its log' if has_all else 'the leader'}, and the old one is in {self._swap_buffer()}{lost}"
 
     def _repair_log(self, needed: bool) -> str:
         path, identity = self._log_path, self._directory.identity
-        if not needed and self._ask_peers(None, needed) not in ("", NO_PEERS):  # with fewer entries, it could not vote
+        # An optional repair needs the other nodes, because this node could not vote with fewer entries.
+        if not needed and self._ask_peers(None, needed) not in ("", NO_PEERS):
             return ""
         if BUFFER not in self._damage:
             if not needed and lacks_room([path], self._reserve):
@@ -298,7 +304,7 @@ class _Repair:
                     self._text += f"; {refusal}"
                 self._drop_new_files()
         obstacle = self._ask_peers(rescue.read_voters(path, identity), needed)
-        if not obstacle:  # a running node expects a new log to be enough, and would restart again and again
+        if not obstacle:  # A running node expects a new log to be enough, so without this check it would restart again and again.
             obstacle = self.failure = self._cannot_take_snapshot()
         if not self._may_proceed(obstacle, needed):
             return ""
@@ -334,7 +340,7 @@ class _Repair:
         if self._is_requested and any((self._buffer_path / name).exists() for name in (STANDING_FILE, REPLACED_FILE)):
             write_durably(_new(self._buffer_path) / REPLACED_FILE, b"")
         remark = self._note_unhandled(cursors)
-        note_damage(self._directory.path, self._buffer_path, stopped=True)  # from here on, the old files don't fit together
+        note_damage(self._directory.path, self._buffer_path, stopped=True)  # From here on, the old files don't fit together.
         return remark if cursors.complete else f"{remark}; positions in topics are lost, so its handler may get retained records again"
 
     def _note_unhandled(self, cursors: rescue.Cursors) -> str:

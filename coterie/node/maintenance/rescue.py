@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from coterie.actors.buffer.contract import TopicState
 from coterie.actors.buffer.format import unpack_topic
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
-from coterie.actors.disk.lmdb_env import DATA_FILE, Identity
+from coterie.actors.disk.lmdb_format import DATA_FILE, Identity
 from coterie.actors.disk.lmdb_view import LmdbView
 from coterie.actors.disk.presence import describe_exit
 from coterie.actors.errors import StorageError
@@ -40,7 +40,7 @@ class Cursors(NamedTuple):
 
     intact: dict[str, int]
     complete: bool
-    retained: dict[str, range]  # the sequence numbers in each topic
+    retained: dict[str, range]  # This dict holds the retained sequence numbers of each topic.
 
 
 def first_damage(where: str, path: Path, identity: Identity) -> str:
@@ -80,7 +80,7 @@ def _run(job: str, path: Path, identity: Identity, detail: object) -> list[Line]
     """Return the lines that the child has written before it ended or crashed."""
     lines: list[Line] = []
     if getattr(sys, "frozen", False) or not Path(sys.executable or "").name.lower().startswith("python"):
-        _do(job, path, identity, detail, lines.append)  # this program can't start Python
+        _do(job, path, identity, detail, lines.append)  # This program can't start Python, so it does the job in its own process.
         return lines
     code = f"import sys; sys.path[:] = {list(map(str, sys.path))!r}; from {__name__} import main; main()"
     request = json.dumps([job, str(path), identity, detail]).encode()
@@ -88,7 +88,8 @@ def _run(job: str, path: Path, identity: Identity, detail: object) -> list[Line]
         child = subprocess.run([sys.executable, "-c", code], input=request, capture_output=True, check=False)
     except OSError as error:
         raise StorageError(f"no process can read {path}: {error}; start the node with `coterie run`") from error
-    lines += [tuple(json.loads(line)) for line in child.stdout.splitlines() if line.startswith(b'["')]  # `sitecustomize` may print too
+    # Other lines are skipped, because a `sitecustomize` module may print too.
+    lines += [tuple(json.loads(line)) for line in child.stdout.splitlines() if line.startswith(b'["')]
     if (crash := finding_of_exit("", child.returncode)) is not None:
         lines.append(("crashed", crash.what))
     elif child.returncode:
@@ -101,11 +102,11 @@ def main() -> None:
     def write(line: Line) -> None:
         sys.stdout.write(json.dumps(line) + "\n")
         sys.stdout.flush()
-        if line[0] == "damage":  # the first one is enough
+        if line[0] == "damage":  # The first damage is enough for a verdict.
             sys.exit()
 
     def tell(where: str, done: int, total: int) -> None:
-        if done <= total:  # otherwise a scan may be going in circles
+        if done <= total:  # A scan beyond its total may be going in circles, so it gets no more processor time.
             limit_processor_time(size)
 
     job, path, identity, detail = json.load(sys.stdin)
@@ -148,5 +149,6 @@ def _write_cursors(path: Path, write: Callable[[Line], None]) -> None:
 def _write_voters(path: Path, write: Callable[[Line], None]) -> None:
     with contextlib.closing(LmdbView.open(path, LmdbLog.layout)) as view:
         intact = [entry for _, entry in recovery.stored_entries(view, "configurations") if not isinstance(entry, ValueError)]
-        if intact and len(intact) == view.count("configurations"):  # an earlier one may show a sole voter that has peers by now
+        # All configurations must be intact, since an earlier one may show a sole voter that has peers by now.
+        if intact and len(intact) == view.count("configurations"):
             write(("voters", [server.id for server in decode_configuration(intact[-1].data or b"").voters()]))

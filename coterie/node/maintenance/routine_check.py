@@ -22,12 +22,12 @@ from coterie.node.maintenance.live_check import Progress, check_running
 from coterie.node.maintenance.own_files import CHECKED_FILE
 from coterie.transport.logs import Log
 
-SHARE: Final = 0.025  # of a core
-UNPACED_BELOW: Final = 60.0  # seconds of the interval
-SETTLE: Final = 300.0  # seconds after a start without a check, and up to as many again
-RETRY: Final = 3600.0  # seconds after a check that gave no verdict or found damage
-SAVE_EVERY: Final = 30.0  # seconds
-STOP_PATIENCE: Final = 2.0  # seconds
+SHARE: Final = 0.025  # The check uses this share of a core.
+UNPACED_BELOW: Final = 60.0  # If `check_interval` is below this many seconds, the check runs without pauses.
+SETTLE: Final = 300.0  # After a start, the first check waits between this many seconds and twice as many.
+RETRY: Final = 3600.0  # A check that gave no verdict or found damage is repeated after this many seconds.
+SAVE_EVERY: Final = 30.0  # A check saves its progress at this interval, in seconds.
+STOP_PATIENCE: Final = 2.0  # A stopping node waits this many seconds for the thread.
 
 
 class _Record(msgspec.Struct):
@@ -57,7 +57,8 @@ class RoutineCheck:
         try:
             self._record = msgspec.json.decode((directory / CHECKED_FILE).read_bytes(), type=_Record)
         except (OSError, ValueError, msgspec.DecodeError):
-            self._record = _Record(time.time() + random.uniform(0, interval))  # so that nodes take turns
+            # The first check is due at a random time, so that the nodes take turns.
+            self._record = _Record(time.time() + random.uniform(0, interval))
 
     @property
     def finished(self) -> float:
@@ -78,7 +79,7 @@ class RoutineCheck:
         record = self._record
         if self._stop.wait(min(SETTLE, self._interval / 2) * random.uniform(1, 2)):
             return
-        record.due = min(record.due, time.time() + self._interval)  # the setting or the clock may have changed
+        record.due = min(record.due, time.time() + self._interval)  # The setting or the clock may have changed since the record was saved.
         self._save()
         while not self._stop.wait(min(max(0.0, record.due - time.time()), self._interval)):
             pause = self._interval * random.uniform(0.9, 1) if self._check() else min(RETRY, self._interval)
@@ -110,6 +111,6 @@ class RoutineCheck:
 
     def _save(self) -> None:
         self._saved_at = time.monotonic()
-        if not self._stop.is_set():  # the directory may be unlocked, and an interrupted check must stay due
-            with suppress(OSError):  # on a full disk, the next start repeats some work
+        if not self._stop.is_set():  # Nothing is saved after a stop. The directory may be unlocked, and an interrupted check must stay due.
+            with suppress(OSError):  # If the disk is full, the next start only repeats some work.
                 write_durably(self._directory / CHECKED_FILE, msgspec.json.encode(self._record))

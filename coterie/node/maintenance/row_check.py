@@ -10,8 +10,8 @@ from typing import Any, Final
 
 from coterie.node.maintenance.findings import Reporter
 from coterie.node.maintenance.stored_rows import NoVerdict, StoredRows
-from coterie.state.durable.commands import Shelf
 from coterie.state.durable.key_tables import HEADS, Counters, Head, row_key
+from coterie.state.durable.row_values import Shelf
 from coterie.state.durable.user_rows import (
     NUMBER,
     OWNERS,
@@ -36,7 +36,7 @@ class RowCheck:
     def __init__(self, rows: StoredRows, report: Reporter) -> None:
         self._rows = rows
         self._report = report
-        self._space = b""  # of the latest row, after its actor
+        self._space = b""  # This is the space of the latest row, prefixed with its actor.
 
     def check_row(self, kind: Kind[Any], key: bytes, row: Any) -> None:
         """Check a decoded row of one of the tables in `CHECKED`."""
@@ -79,7 +79,7 @@ class RowCheck:
             count += 1
             size += size_of_row(row, data)
             strays += not lowest <= row <= highest
-        if strays:  # an append would overwrite one
+        if strays:  # An append would overwrite a row whose id is out of range.
             self._report.damage("reference", f"{whose} has ids of another type, or above its last number")
         self._compare(whose, (count, size), (shelf.rows, shelf.size))
 
@@ -96,7 +96,7 @@ class RowCheck:
         """Compare the counters of a class with the sums of its shelves."""
         count = size = 0
         with suppress(NoVerdict):
-            has_rows = any(self._rows.scan(OWNERS, actor))  # other classes shall not pay for a second scan
+            has_rows = any(self._rows.scan(OWNERS, actor))  # A class without rows is spared a second scan of its heads.
             for _, head in self._rows.scan(HEADS, actor) if has_rows else ():
                 count += sum(shelf.rows for shelf in head.shelves.values())
                 size += sum(shelf.size for shelf in head.shelves.values())

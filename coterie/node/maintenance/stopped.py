@@ -13,7 +13,7 @@ import attrs
 
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.disk.data_dir import locked_for_reading, read_node
-from coterie.actors.disk.lmdb_env import Identity
+from coterie.actors.disk.lmdb_format import Identity
 from coterie.actors.errors import StorageError
 from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.actors.raft.recovery import check_start, unfinished_installation

@@ -8,7 +8,7 @@ from typing import TypeVar
 
 import msgspec
 
-from coterie.actors.disk.lmdb_env import unseal
+from coterie.actors.disk.lmdb_format import unseal
 from coterie.actors.disk.lmdb_view import LmdbView
 from coterie.state.table_kinds import Kind
 

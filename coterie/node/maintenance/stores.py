@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.disk.data_dir import DAMAGE_FILE, DataDir, write_durably
-from coterie.actors.disk.lmdb_env import sync_directory
+from coterie.actors.disk.flush import sync_directory
 from coterie.actors.errors import StorageError
 from coterie.actors.raft import recovery
 from coterie.actors.raft.lmdb_log import LmdbLog
@@ -21,11 +21,11 @@ from coterie.actors.raft.log import LogReader
 from coterie.proto.raft_messages import COMMAND, LogEntry
 from coterie.proto.record_batch import kind_of
 
-STOPPED: Final = "stopped"  # in the note, beside the paths of stores. Version 0.5.0 ignores it
-CRASHED: Final = "crashed"  # the same: the process has crashed since the damage was noted
-BACKLOG: Final = "backlog"  # the same: handlers need records that the other nodes may have dropped
-REPLACE: Final = "replace"  # the same: an operator has asked for a copy from the other nodes
-_CHUNK: Final = 1 << 20  # bytes of the log that are read at a time
+STOPPED: Final = "stopped"  # This word stands in the note, beside the paths of stores.
+CRASHED: Final = "crashed"  # This word in the note says that the process has crashed since the damage was noted.
+BACKLOG: Final = "backlog"  # This word in the note says that handlers need records that the other nodes may have dropped.
+REPLACE: Final = "replace"  # This word in the note says that an operator has asked for a copy from the other nodes.
+_CHUNK: Final = 1 << 20  # The log is read in chunks of this many bytes.
 
 
 class Stores(NamedTuple):
@@ -77,7 +77,7 @@ def noted_damage(directory: Path) -> list[str]:
 
 
 def forget_damage(directory: Path) -> None:
-    with contextlib.suppress(OSError):  # there is no note, or the next start checks again
+    with contextlib.suppress(OSError):  # Either there is no note, or it stays and the next start checks again.
         (directory / DAMAGE_FILE).unlink()
         sync_directory(directory)
 

@@ -12,14 +12,14 @@ from typing import Final
 from coterie.actors.buffer.copied_keys import COMPLETE, KEY_PROGRESS, is_outdated
 from coterie.actors.buffer.format import KEY_SHARED, KEY_TABLES, unpack_rows_head
 from coterie.actors.disk import lmdb_meta
-from coterie.actors.disk.lmdb_env import DATA_FILE, META, unseal
+from coterie.actors.disk.lmdb_format import DATA_FILE, META, unseal
 from coterie.actors.disk.lmdb_view import LmdbView
 from coterie.actors.disk.remedies import REPLACE
 from coterie.node.maintenance.findings import Finding, Reporter
 
 CRASHES: Final = (signal.SIGSEGV, signal.SIGBUS, signal.SIGABRT, signal.SIGFPE, signal.SIGILL, signal.SIGTRAP)
-LOOP_SECONDS: Final = 10.0  # of processor time without progress
-SLOWEST: Final = 2 << 20  # bytes that any part of a check reads in a second of processor time
+LOOP_SECONDS: Final = 10.0  # A check may use this many seconds of processor time without progress.
+SLOWEST: Final = 2 << 20  # Every part of a check reads at least this many bytes in a second of processor time.
 
 
 def limit_processor_time(file_bytes: int = 0) -> None:
@@ -45,12 +45,12 @@ def finding_of_exit(where: str, code: int) -> Finding | None:
 def check_trees(view: LmdbView, report: Reporter) -> None:
     """Check a whole file whose records seem intact. Raises StorageError."""
     for table in view.layout.all_databases:
-        if report.damaged:  # all further findings would repeat that one
+        if report.damaged:  # All further findings would repeat the first damage.
             return
         rows = 0
         for key, value in reachable_rows(view, table, report):
             rows += 1
-            if table == META and unseal(key, value) is None:  # a look-up by name has missed it
+            if table == META and unseal(key, value) is None:  # The earlier look-ups by name have missed this damaged record.
                 report.damage("meta", f"its record {key[:40]!r} is damaged: its checksum does not match")
             elif table in KEY_TABLES.values() and unseal(key, value) is None:
                 report.damage("checksum", f"a row of the table {table!r} is damaged: its checksum does not match")

@@ -11,10 +11,11 @@ from typing import Any, Final
 
 from coterie.node.maintenance.findings import Reporter
 from coterie.node.maintenance.stored_rows import NoVerdict, StoredRows
-from coterie.state.durable.commands import TIMED_WAITS, Identity, kind_of_wait
 from coterie.state.durable.journal_entries import ENTRIES, JOURNALS, journal_key
+from coterie.state.durable.journal_values import TIMED_WAITS, kind_of_wait
 from coterie.state.durable.key_tables import HEADS, MAIL, Head
 from coterie.state.durable.mailbox import NAMED_MAIL
+from coterie.state.durable.messages import Identity
 from coterie.state.durable.node_waits import OPEN_WAITS, OpenWait, due_of
 from coterie.state.durable.signals import SIGNALS, Signal
 from coterie.state.durable.timers import DUE, Due
@@ -35,8 +36,8 @@ class WaitCheck:
         self._rows = rows
         self._report = report
         self._callers = callers
-        self._party = b""  # The digests of the latest signal's actor and key.
-        self._messages: set[tuple[str, int]] = set()  # The topic and the `seq` of each message in the mailbox of `_party`.
+        self._party = b""  # These are the digests of the latest signal's actor and key.
+        self._messages: set[tuple[str, int]] = set()  # This set holds the topic and the `seq` of each message in the mailbox of `_party`.
 
     def check_row(self, kind: Kind[Any], key: bytes, row: Any) -> None:
         """Check a decoded row of one of the tables in `CHECKED`."""

@@ -29,8 +29,8 @@ class _Sample:
 
     concern: str
     ref: Any
-    sent: float | None = None  # when the sample was sent, None once it is answered
-    age: float | None = None  # seconds that the last answer took
+    sent: float | None = None  # The sample was sent at this time. The field is None once the actor has answered.
+    age: float | None = None  # The last answer took this many seconds.
 
 
 class Inboxes(Collector):
@@ -45,7 +45,8 @@ class Inboxes(Collector):
 
     def __init__(self, sampler: str, every: float, clock: Callable[[], float] = time.monotonic) -> None:
         self._sampler, self._every, self._clock = sampler, every, clock
-        self._samples: dict[str, _Sample] = {}  # {urn: sample}; replaced and never changed, so that readers need no lock
+        # This dict maps an actor's urn to its sample. It is replaced and never changed, so readers need no lock.
+        self._samples: dict[str, _Sample] = {}
         self._due: float | None = None
 
     def sample(self, actors: Iterable[tuple[str, pykka.ActorRef[Any]]]) -> None:

@@ -13,11 +13,11 @@ from typing import Final
 
 from coterie.transport.background import NodeThread
 
-PAUSE: Final = 0.1  # seconds between two measurements
-WINDOW: Final = 50  # number of latest measurements that count
-SLOW: Final = 0.0045  # seconds; a median wait this long causes a warning. Python lets a thread keep the interpreter for 5 ms
-LONG: Final = 0.5  # seconds; a single wait this long causes a warning, because the node may lose its leadership
-BUSY: Final = 0.7  # a wait counts only if this process used this many processors; otherwise the machine is slow, not the interpreter
+PAUSE: Final = 0.1  # Two measurements are this many seconds apart.
+WINDOW: Final = 50  # Only this many of the latest measurements count.
+SLOW: Final = 0.0045  # A median wait of this many seconds causes a warning. Python lets a thread keep the interpreter for 5 ms.
+LONG: Final = 0.5  # A single wait of this many seconds causes a warning, because the node may lose its leadership.
+BUSY: Final = 0.7  # A wait counts only if this process used this many processors. Otherwise the machine is slow, not the interpreter.
 
 REMEDY: Final = 'run the node in a process of its own with Config(isolation="process"), or set Config(switch_interval=0.0005)'
 

@@ -14,7 +14,7 @@ from prometheus_client.registry import Collector
 from coterie.actors.messages import JobStatus
 from coterie.node.metrics.views import counter_family, gauge_family
 
-LABEL: Final = "job_name"  # Prometheus uses `job` for the scrape configuration
+LABEL: Final = "job_name"  # The label can't be `job`, which Prometheus uses for the scrape configuration.
 OUTCOMES: Final = ("succeeded", "failed", "abandoned", "skipped", "stopped", "cancelled")
 
 

@@ -32,7 +32,8 @@ from coterie.node.metrics.stores import StoreMetrics
 from coterie.node.metrics.tasks import TaskMetrics
 from coterie.node.metrics.views import Views
 
-SAMPLE_EVERY: Final = 1.0  # seconds between samples of the inboxes
+SAMPLE_EVERY: Final = 1.0  # The inboxes are sampled at this interval, in seconds.
+# The metric `coterie_problem` has these kinds.
 PROBLEMS: Final = (
     "killed",
     "failed",
@@ -43,6 +44,7 @@ PROBLEMS: Final = (
     "leader_unreachable",
     "ports_closed",
     "clock_skew",
+    "old_version",
     "damaged",
     "repaired",
     "rule_failed",
@@ -50,8 +52,8 @@ PROBLEMS: Final = (
     "replica_odd",
     "replicas_differ",
     "replicas_missing",
-)  # the kinds of `coterie_problem`
-UNFIT: Final = ("disk_full", "disk_stalled", "damaged", "unreachable", "cut_off", "odd")  # the causes of `coterie_unfit`
+)
+UNFIT: Final = ("disk_full", "disk_stalled", "damaged", "unreachable", "cut_off", "odd")  # The metric `coterie_unfit` has these causes.
 
 
 class Metrics(ReplicationSeries):
@@ -320,7 +322,8 @@ class ChannelMetrics:
     """Counts the gRPC channels of the node's pools. Implements `ChannelObserver`."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
-        self._open: dict[ChannelMetrics, int] = {}  # {observer of a pool: number of open channels}; all observers share this dict
+        # This dict maps the observer of each pool to its number of open channels. All observers share the dict.
+        self._open: dict[ChannelMetrics, int] = {}
         self._dials = Counter("go_cluster_grpc_conn_dials_total", "gRPC channels opened", registry=registry)
         self._reuse = Counter("go_cluster_grpc_conn_reuse_total", "Calls that used an open gRPC channel", registry=registry)
         self._evictions = Counter("go_cluster_grpc_conn_evictions_total", "Idle gRPC channels closed", registry=registry)

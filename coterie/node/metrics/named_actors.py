@@ -12,9 +12,9 @@ from prometheus_client.registry import Collector
 from coterie.actors.messages import ActorStatus
 from coterie.node.metrics.views import counter_family, gauge_family
 from coterie.state.durable.calls import BOUNDS, OUTCOMES, Tally
-from coterie.state.durable.commands import ActorRecord
+from coterie.state.durable.replies import ActorRecord
 
-PREFIX: Final = "coterie_named_actor_"  # `coterie_actor_` is about the node's own components
+PREFIX: Final = "coterie_named_actor_"  # The shorter prefix `coterie_actor_` belongs to the node's own components.
 
 
 class NamedActorMetrics(Collector):
@@ -22,7 +22,7 @@ class NamedActorMetrics(Collector):
 
     def __init__(self) -> None:
         self._actors: tuple[ActorStatus, ...] = ()
-        self._calls: Mapping[str, Mapping[str, Tally]] = {}  # by actor and method
+        self._calls: Mapping[str, Mapping[str, Tally]] = {}  # The tallies are grouped by actor, and then by method.
         self._records: Sequence[ActorRecord] = ()
 
     def show(self, actors: tuple[ActorStatus, ...], calls: Mapping[str, Mapping[str, Tally]], records: Sequence[ActorRecord]) -> None:

@@ -16,8 +16,9 @@ from coterie.node.metrics.views import counter_family, gauge_family
 from coterie.transport.logs import Log
 
 OTHERS: Final = "(other topics)"
-MOST_TOPICS: Final = 256  # number of topics with their own label, by default
-MOST_ENTRIES: Final = 32_768  # a member has up to two entries per topic; they are limited because any client may acknowledge under any name
+MOST_TOPICS: Final = 256  # By default, this many topics get their own label.
+# The entries are limited, because any client may acknowledge under any name. A member has up to two entries per topic.
+MOST_ENTRIES: Final = 32_768
 LOG: Final = Log("coterie.metrics")
 
 
@@ -35,9 +36,9 @@ class TopicLabels:
     def of(self, topic: str) -> str:
         if topic in self._own:
             return topic
-        if topic == OTHERS:  # a topic with this name must not mix with the sum of the other topics
+        if topic == OTHERS:  # A topic with this name must not get its own series, which would clash with the sum of the other topics.
             return OTHERS
-        if len(self._own) < self._most:  # two threads at once may add one topic too many, which does no harm
+        if len(self._own) < self._most:  # Two threads at once may add one topic too many, which does no harm.
             self._own.add(topic)
             return topic
         if not self._warned:
@@ -57,11 +58,11 @@ class _Member:
     __slots__ = ("acked", "acks", "behind", "lag", "slow")
 
     def __init__(self) -> None:
-        self.acks: dict[str, int] = {}  # {label: number of acknowledged records}
-        self.acked: dict[str, int] = {}  # {topic with its own label: last acknowledged sequence number}
-        self.lag: dict[str, int] = {}  # {topic with its own label: lag}
-        self.behind: dict[str, int] = {}  # {topic without its own label: lag}, without topics whose lag is 0
-        self.slow: dict[str, set[str]] = {}  # {label: topics on which the leader no longer waits for the member}
+        self.acks: dict[str, int] = {}  # This dict maps a label to the number of acknowledged records.
+        self.acked: dict[str, int] = {}  # This dict holds the last acknowledged sequence number of each topic with its own label.
+        self.lag: dict[str, int] = {}  # This dict holds the lag, in records, of each topic with its own label.
+        self.behind: dict[str, int] = {}  # This dict holds the lag, in records, of each other topic whose lag is not 0.
+        self.slow: dict[str, set[str]] = {}  # This dict maps a label to the topics on which the leader no longer waits for the member.
 
 
 class ProgressMetrics:
@@ -75,7 +76,7 @@ class ProgressMetrics:
         self._labels = labels
         self._lock = threading.Lock()
         self._leads = False
-        self._acks: dict[str, int] = {}  # {label: number of records acknowledged, summed over all members}
+        self._acks: dict[str, int] = {}  # This dict maps a label to the number of acknowledged records, summed over all members.
         self._members: dict[str, _Member] = {}
         self._entries = self._dropped = 0
 
@@ -159,9 +160,9 @@ class ProgressMetrics:
         acked: dict[tuple[str, str], int] = {}
         lag: dict[tuple[str, str], int] = {}
         slow: dict[tuple[str, str], int] = {}
-        lowest: dict[str, int] = {}  # {label: last sequence number that every member has acknowledged}
-        largest: dict[str, int] = {}  # {label: largest lag}
-        others: dict[str, int] = {}  # {topic without its own label: largest lag}
+        lowest: dict[str, int] = {}  # This dict maps a label to the last sequence number that every member has acknowledged.
+        largest: dict[str, int] = {}  # This dict maps a label to its largest lag.
+        others: dict[str, int] = {}  # This dict holds the largest lag of each topic without its own label.
         with self._lock:
             total = dict(self._acks)
             for node, member in self._members.items():
@@ -174,7 +175,7 @@ class ProgressMetrics:
                     lag[topic, node] = n
                     largest[topic] = max(n, largest.get(topic, 0))
                 if OTHERS in member.acks:
-                    # The largest lag, because a sum would reach thresholds when many topics lack one record each.
+                    # The series shows the largest lag, because a sum would reach thresholds when many topics lack one record each.
                     lag[OTHERS, node] = max(member.behind.values(), default=0)
                     acked[OTHERS, node] = max(0, last - sum(member.behind.values()))
                     for topic, n in member.behind.items():

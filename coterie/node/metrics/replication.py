@@ -21,7 +21,7 @@ from coterie.node.metrics.views import counter_family, gauge_family
 
 LATENCY_BUCKETS: Final = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0)
 OUTCOMES: Final = ("published", "refused", "unknown", "not_delivered")
-MOST_REASONS: Final = 50  # each reason is a series, and other nodes can send new reasons
+MOST_REASONS: Final = 50  # The reasons are limited, because each is a series, and other nodes can send new ones.
 
 PUBLISHED: Final = "go_cluster_repl_published"
 BROADCAST: Final = "go_cluster_repl_broadcast"
@@ -32,7 +32,7 @@ DEAD_LETTERS: Final = "coterie_dead_letters"
 UNDELIVERED: Final = "coterie_undelivered_dropped"
 DROPPED: Final = "coterie_dropped"
 REFUSED: Final = "coterie_publish_refused"
-COUNTERS: Final = {  # name: (label, help)
+COUNTERS: Final = {  # This dict maps a counter's name to its label and its help text.
     PUBLISHED: ("topic", "Records committed while this node led"),
     BROADCAST: ("topic", "Records sent to other members while this node led, counted once for each member"),
     APPLIED: ("topic", "Records that this node's state machine has applied"),
@@ -61,10 +61,12 @@ class ReplicationSeries(ReplicationMetrics):
         self._labels = TopicLabels(topics)
         self._members = ProgressMetrics(self._labels)
         self._counts: dict[str, dict[str, int]] = {name: {} for name in COUNTERS}
-        self._seqs: dict[str, int] = {}  # {topic: last sequence number}
-        self._positions: dict[str, int] = {}  # {topic: sequence number of the last record that the main handler has handled}
-        self.other_positions: dict[tuple[object, str], int] = {}  # {(handler, topic): the same}, for additional handlers
-        # {outcome: number of publishes in each bucket}.
+        self._seqs: dict[str, int] = {}  # This dict maps a topic to its last sequence number.
+        # This dict maps a topic to the sequence number of the last record that the main handler has handled.
+        self._positions: dict[str, int] = {}
+        # This dict maps an additional handler and a topic to the sequence number of the last handled record.
+        self.other_positions: dict[tuple[object, str], int] = {}
+        # This dict maps an outcome to the number of publishes in each latency bucket.
         self._outcomes = {outcome: [0] * (len(LATENCY_BUCKETS) + 1) for outcome in OUTCOMES}
         self._seconds = dict.fromkeys(OUTCOMES, 0.0)
         self._commit_seconds = histogram("commit_seconds", "Time from packing a batch to its commit")

@@ -16,11 +16,11 @@ from coterie.actors.messages import TaskQueueStatus
 from coterie.node.metrics.views import counter_family, gauge_family
 from coterie.state.tasks.reports import TaskReport
 
-MOST_NAMES: Final = 256  # names of tasks that have their own series
+MOST_NAMES: Final = 256  # At most this many task names have their own series.
 OTHERS: Final = "(other tasks)"
 STATES: Final = ("waiting", "delayed", "running", "failed")
 OUTCOMES: Final = ("succeeded", "retried", "failed", "cancelled")
-EVENTS: Final = ("prioritized", "expired", "interrupted", "cut_off", "undecodable", "evicted")  # keys of `TaskQueue.totals`
+EVENTS: Final = ("prioritized", "expired", "interrupted", "cut_off", "undecodable", "evicted")  # These are keys of `TaskQueue.totals`.
 TROUBLES: Final[dict[str, Callable[[TaskQueueStatus], int]]] = {
     "overdue": lambda queue: queue.overdue,
     "frozen": lambda queue: queue.frozen,

@@ -16,12 +16,11 @@ from coterie.actors.raft.messages import RaftView
 
 ROLES: Final = ("follower", "pre-candidate", "candidate", "leader")
 STATES: Final = ("alive", "suspect", "failed", "left")
-LEVEL: Final = " now"  # a counter whose name ends with this text is a gauge
-HEALTH: Final = "health"  # a gauge of gossip that has its own metric
+LEVEL: Final = " now"  # A counter whose name ends with this text is a gauge.
+HEALTH: Final = "health"  # This gauge of gossip has its own metric.
 
-Values = (
-    Mapping[str, float] | Mapping[tuple[str, str], float] | Mapping[tuple[str, str, str], float]
-)  # {value of the label, or of both labels: value of the series}
+# This type maps the value of a label, or the values of several labels, to the value of the series.
+Values = Mapping[str, float] | Mapping[tuple[str, str], float] | Mapping[tuple[str, str, str], float]
 
 
 class Views(Collector):
@@ -38,7 +37,7 @@ class Views(Collector):
         self.raft = RaftView()
         self.membership = MembershipView()
         self.applied_index = self.waiting = 0
-        self.counters: dict[str, Mapping[str, int]] = {}  # {component: its counters}
+        self.counters: dict[str, Mapping[str, int]] = {}  # This dict maps a component to its counters.
         self.events_missed = self.events_missed_elsewhere = 0
         self.log_records_dropped = 0
         self.backups_failed = 0

@@ -12,23 +12,23 @@ from collections import Counter
 from collections.abc import Callable, Generator
 from typing import Any, Final, NamedTuple, TypeVar
 
-from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, NoQuorum, NotLeader, Overloaded, Unreachable, VersionMismatch
+from coterie.actors.errors import CoterieError, Indeterminate, InvalidRequest, NoQuorum, NotLeader, Overloaded, Unreachable
 from coterie.transport.state_json import BYTES, state_as_json
 
 T = TypeVar("T")
 Document = dict[str, Any]
-Progress = Callable[[int, int], object]  # takes the letters so far, and all that were open at the start
+Progress = Callable[[int, int], object]  # The function takes the number of letters done so far, and the number that were open at the start.
 
 PAGE: Final = 1000
-PATIENCE: Final = 60.0  # seconds for which work that has begun waits for a leader
-RETRY_PAUSE: Final = 0.5  # seconds
+PATIENCE: Final = 60.0  # Work that has begun waits this many seconds for a leader.
+RETRY_PAUSE: Final = 0.5  # A failed call is retried after this many seconds.
 SHOWN_KEYS: Final = 10  # A group of `paths` names at most this many of its keys.
 
 
 class Call(NamedTuple):
     route: str
-    fields: Document  # apart from `actor`
-    pause: float = 0.0  # seconds before it
+    fields: Document  # These are the request's fields, apart from `actor`.
+    pause: float = 0.0  # The caller waits this many seconds before it makes the call.
     is_repeatable: bool = False
 
 
@@ -101,12 +101,10 @@ def requeue(key: str | None, method: str | None, afresh: bool, progress: Progres
 
 
 def dismiss(key: str | None, method: str | None, progress: Progress | None) -> Calls[Document]:
-    if method is not None:
-        yield from call("actor-letters", limit=1)  # fails on a node of 0.7.0, which would ignore the method
     step = start = yield from call("dismiss-letters", key=key, method=method, after=0)
     count = 0
     while True:
-        count += step.get("count", 0)  # such a node answers only `dismissed`
+        count += step["count"]
         if progress is not None:
             progress(count, start.get("total", 0))
         if step.get("next") is None:
@@ -126,8 +124,6 @@ def retry(key: str | None) -> Calls[Document]:
 def skip(key: str | None, message: str | None) -> Calls[Document]:
     if message is None:
         return (yield from call("skip-message", key=key))
-    if "skipsById" not in (yield from call("actor-key", key=key)):  # such a node lacks the route too, but its error would say less
-        raise VersionMismatch("this node is older than 0.9.0, and can't skip a named message; nothing was skipped: upgrade all nodes first")
     return (yield from call("skip-named-message", key=key, message=message))
 
 
@@ -184,7 +180,7 @@ def with_values(page: Document) -> Document:
 def _decoded(data: str) -> object:
     try:
         return json.loads(state_as_json(base64.b64decode(data)))
-    except (ValueError, RecursionError):  # such as a number with more digits than Python converts
+    except (ValueError, RecursionError):  # Decoding can fail, for example on a number with more digits than Python converts.
         return {BYTES: data}
 
 
@@ -200,7 +196,7 @@ def history(limit: int, after: str | None, **filters: object) -> Calls[Document]
     while True:
         page = yield from call("actor-history", after=after, limit=min(PAGE, limit - len(found)), **filters)
         found += page["records"]
-        cut += page.get("cutValues", 0)  # A node of 0.10.0 doesn't count them.
+        cut += page["cutValues"]
         if (after := page["next"]) is None or len(found) >= limit:
             return page | {"records": found, "cutValues": cut}
 
@@ -244,16 +240,7 @@ def patches(patch: str, marked: bool, key: str | None, limit: int) -> Calls[Docu
             return {"patch": patch, "marked": marked, "messages": found, "total": total}
 
 
-def revision_in(answer: Document) -> int:
-    """Return the revision from an answer of /actor-key."""
-    if "revision" not in answer:
-        raise VersionMismatch("this node is older than 0.8.0, and knows no revisions of states; upgrade all nodes first")
-    return int(answer["revision"])
-
-
 def replace(key: str | None, field: str, state: bytes, if_revision: int | None) -> Calls[Document]:
-    if if_revision is not None:
-        revision_in((yield from call("actor-key", key=key)))  # a node of 0.7.0 would ignore the condition
     route = "replace-actor" if key is None else "replace-key"
     return (yield from call(route, key=key, ifRevision=if_revision, **{field: base64.b64encode(state).decode()}))
 
@@ -279,6 +266,6 @@ def delete(key: str | None, erase: bool) -> Calls[Document]:
     if erase:
         raise InvalidRequest("erase is for one key; name the key")
     answer = yield from call("delete-actor")
-    while answer["left"]:  # a large mailbox, or many keys, take several requests
+    while answer["left"]:  # Deleting a large mailbox, or many keys, takes several requests.
         answer = yield from call("delete-actor")
     return answer

@@ -7,8 +7,8 @@ import attrs
 from coterie.actors.management.shown_letters import decode_letter
 from coterie.actors.messages import DeadLetter
 from coterie.proto.shown_arguments import arguments_text
-from coterie.state.durable.commands import METHOD, label_in, method_in
 from coterie.state.durable.letters import Fate, Letter
+from coterie.state.durable.messages import METHOD, label_in, method_in
 
 
 def with_call(letter: DeadLetter, headers: dict[str, str], fate: Fate) -> DeadLetter:

@@ -31,14 +31,15 @@ from coterie.node.operations.audit import log_act
 from coterie.node.operations.key_import import import_document, import_request
 from coterie.node.operations.shown_rows import bound_in, rows_document
 from coterie.node.operations.state_api import revision_of
-from coterie.proto.formats import FORMAT_14
 from coterie.proto.packing import pack
 from coterie.proto.untrusted import decode_base64, dump_json, shown
-from coterie.state.commands import Command, Refused, Stepped, decode_result
+from coterie.state.codec import decode_result
+from coterie.state.commands import Command, Refused, Stepped
 from coterie.state.durable import call_queries, history_queries, path_queries, row_queries, wait_queries
-from coterie.state.durable.commands import MAX_SIGNAL, METHOD, ChangeKey, DeleteActor, DismissLetters, ticket_of, unknown_actor
+from coterie.state.durable.commands import ChangeKey, DeleteActor, DismissLetters
 from coterie.state.durable.key_queries import decode_key, decode_key_details
 from coterie.state.durable.letter_queries import LetterList, decode_letters
+from coterie.state.durable.messages import MAX_SIGNAL, METHOD, ticket_of
 from coterie.state.durable.repairs import (
     AcceptPath,
     CancelMessage,
@@ -53,22 +54,23 @@ from coterie.state.durable.repairs import (
     SkipMessage,
     TrimRows,
 )
+from coterie.state.durable.replies import unknown_actor
 from coterie.state.durable.user_rows import TOP, read_id
 from coterie.state.messages import StateCommand, StateRead, request
 from coterie.transport.json_text import compact_json
 
-# Seconds.
-BATCHES_END: Final = 0.25  # five times `BATCH_TIME`, for which a process may keep handled messages before it commits them
-ORDER_ARRIVES: Final = 0.5  # for the long polls of all processes to return
+# All times are in seconds.
+BATCHES_END: Final = 0.25  # This is five times `BATCH_TIME`, for which a process may keep handled messages before it commits them.
+ORDER_ARRIVES: Final = 0.5  # The long polls of all processes get this long to return.
 SKIP_PATIENCE: Final = 3.0
-SWEEP_TIME: Final = 1.0  # for which one request sweeps rows
-DISCARD_STEP: Final = 1024  # letters. Closing one takes less time than requeueing it
+SWEEP_TIME: Final = 1.0  # One request sweeps rows for this long.
+DISCARD_STEP: Final = 1024  # One command discards this many letters. Closing a letter takes less time than requeueing it.
 SEARCH_STEP: Final = 1024  # One command searches this many rows for an erased key.
-SEARCH_PLACE: Final = re.compile(r"([0-9a-f]{2}){1,512}")  # see `EraseMentions.after`
-MESSAGE_ID: Final = re.compile(r"[0-9]{1,20}-[0-9]{1,20}")  # see `id_of_message`
-PATH_ID: Final = re.compile(r"[0-9a-f]{12}")  # see `Departed.id`
-JOURNAL_ROW: Final = re.compile(r"([0-9a-f]{80})?")  # see `JournalRow`
-WAIT_ROW: Final = re.compile(r"([0-9a-f]{2}){0,64}")  # see `OpenWait.row`
+SEARCH_PLACE: Final = re.compile(r"([0-9a-f]{2}){1,512}")  # This pattern matches a value of `EraseMentions.after`.
+MESSAGE_ID: Final = re.compile(r"[0-9]{1,20}-[0-9]{1,20}")  # This pattern matches a result of `id_of_message`.
+PATH_ID: Final = re.compile(r"[0-9a-f]{12}")  # This pattern matches a `Departed.id`.
+JOURNAL_ROW: Final = re.compile(r"([0-9a-f]{80})?")  # This pattern matches a `JournalRow`.
+WAIT_ROW: Final = re.compile(r"([0-9a-f]{2}){0,64}")  # This pattern matches an `OpenWait.row`.
 
 Search = TypeVar("Search", CancelMessage, SignalMessage)
 
@@ -118,10 +120,6 @@ class Node:
         assert isinstance(result, Stepped)
         return result
 
-    def format(self) -> Procedure[int]:
-        """Return the format of the log that the commands have begun."""
-        return msgspec.msgpack.decode((yield self.read(StateRead("format", pack(())))), type=int)
-
     def letters(self, name: str, key: str = "", method: str = "", after: int = 0, most: int = 1) -> Procedure[LetterList]:
         found = decode_letters((yield self.read(StateRead("open_letters", pack((name, key, method, after, most))))))
         if found.refusal:
@@ -144,7 +142,8 @@ def operate(
     try:
         answer = yield from route(node, parse_object(message.fields))
     except Exception as error:
-        log_act(node_id, message.route, node.first, message.by, {"error": str(error)})  # it may have taken effect
+        # The failed request is logged, because it may have taken effect.
+        log_act(node_id, message.route, node.first, message.by, {"error": str(error)})
         raise
     log_act(node_id, message.route, node.first, message.by, answer)
     if route is _keys:  # msgspec writes a long page several times as fast. The hook converts `Base64`.
@@ -180,7 +179,7 @@ def _keys(node: Node, query: Document) -> Procedure[Document]:
     as_lines = bool(optional(_fields(query, "asLines"), "asLines", switch))
     page = actors_api.keys_document((yield node.read(read)), whole, with_rows, as_lines)
     if whole and not optional(_fields(query, "knowsRows"), "knowsRows", switch) and any("rowCount" in key for key in page["keys"]):
-        remedy = "export with coterie 0.10.0 or later, or pass knowsRows=true and read /actor-rows"
+        remedy = "use `coterie actors export`, or pass knowsRows=true and read /actor-rows"
         raise InvalidRequest(f"some keys have rows, which this export would leave out; {remedy}")
     return page
 
@@ -193,7 +192,7 @@ def _rows(node: Node, query: Document) -> Procedure[Document]:
     fields = _fields(query, "key", "rows", "after", "before", "limit", "reverse")
     name = text_of(fields, "rows", required=True)
     limit = _whole(fields, "limit", 100, 1, row_queries.PAGE_ROWS)
-    page = yield from _row_page(node, fields, row_queries.RowRange(name, high=b"\0"))  # no row, but the type of the ids
+    page = yield from _row_page(node, fields, row_queries.RowRange(name, high=b"\0"))  # This reads no row, only the type of the ids.
     if (shelf := page.shelves.get(name)) is not None:
         after = bound_in(fields, "after", shelf)
         low = b"" if after is None else after + b"\0"
@@ -263,9 +262,9 @@ def _import(node: Node, document: Document) -> Procedure[Document]:
     drop_rows = bool(optional(fields, "dropRows", switch))
     stamp = None if fields.get("importId") is None else check_name("importId", fields["importId"])
     answer = import_document((yield node.send(import_request(name_of(fields), lines, overwrite, drop_rows, stamp))))
-    if overwrite and answer["kept"] and stamp is None:  # the command of 0.9.0 would report a success
+    if overwrite and answer["kept"] and stamp is None:
         cause = f"some keys ({len(answer['kept'])}) have rows, which their lines don't mention, so they were not overwritten"
-        raise InvalidRequest(f"{cause}; import with coterie 0.10.0 or later, which names them, or pass dropRows to delete their rows")
+        raise InvalidRequest(f"{cause}; use `coterie actors import`, which names them, or pass dropRows to delete their rows")
     return answer
 
 
@@ -275,7 +274,7 @@ def _trim(node: Node, document: Document) -> Procedure[Document]:
     name = text_of(fields, "rows", required=True)
     if fields.get("after") is None and fields.get("before") is None:
         raise InvalidRequest("the range has no bound, so it would have all rows; give after, before or both")
-    page = yield from _row_page(node, fields, row_queries.RowRange(name, high=b"\0"))  # This reads no row, but the type of the ids.
+    page = yield from _row_page(node, fields, row_queries.RowRange(name, high=b"\0"))  # This reads no row, only the type of the ids.
     if (shelf := page.shelves.get(name)) is None:
         raise InvalidRequest(f"this key has no rows {name!r:.80}; `coterie actors show` lists their names")
     after, before = (None if (row := bound_in(fields, field, shelf)) is None else read_id(row) for field in ("after", "before"))
@@ -298,12 +297,10 @@ def _one_command(operation: Operation, node: Node, document: Document) -> Proced
 
 def _delete(node: Node, document: Document) -> Procedure[Document]:
     command = DeleteActor(actor_name(document))
-    if (yield from node.format()) >= FORMAT_14:
-        applied: Applied = yield node.send(request(command._replace(history="some")))
-        if not isinstance(decode_result(applied.result), Stepped):
-            return actors_api.deleted_document(applied)
-        command = command._replace(history="rest")
-    return actors_api.deleted_document((yield node.send(request(command))))
+    applied: Applied = yield node.send(request(command._replace(history="some")))
+    if not isinstance(decode_result(applied.result), Stepped):
+        return actors_api.deleted_document(applied)
+    return actors_api.deleted_document((yield node.send(request(command._replace(history="rest")))))
 
 
 def _erase(node: Node, document: Document) -> Procedure[Document]:
@@ -326,7 +323,7 @@ def _erase(node: Node, document: Document) -> Procedure[Document]:
 
 
 def _erase_key(node: Node, name: str, key: str) -> Procedure[Document]:
-    # This step changes nothing, but nodes of 0.7.0 make it fail before the key is gone.
+    # This step changes nothing. A node that can't apply commands fails here, before the key is gone.
     yield from node.step(ChangeLetters(name, "erase", 0, key=key))
     deleted = actors_api.deleted_key_document((yield node.send(request(ChangeKey(name, key)))))
     letters = yield from _all_steps(node, ChangeLetters(name, "erase", MAX_SEQ, key=key, most=DISCARD_STEP))
@@ -352,8 +349,6 @@ def _kept_in_archive(archive: Archive) -> Procedure[Document]:
 
 def _erase_mentions(node: Node, command: EraseMentions, is_stepwise: bool) -> Procedure[Document]:
     """Erase a key from the data of other actors, and count what remains there."""
-    if (yield from node.format()) < FORMAT_14:
-        return {"unsearched": True}
     remaining: Counter[str] = Counter()
     until = time.monotonic() + SWEEP_TIME
     while True:
@@ -372,7 +367,7 @@ def _erase_rows(node: Node, document: Document) -> Procedure[Document]:
     if details.report.refusal:
         raise actors_api.refusal(details.report.refusal)
     until = time.monotonic() + SWEEP_TIME
-    # Without rows, it sends no command. So an erasure works while nodes of 0.9.0 remain.
+    # A key without rows needs no command.
     while details.has_remains and (yield from node.step(command)).next is not None:
         if time.monotonic() > until:
             return {"rowsLeft": True}
@@ -394,7 +389,7 @@ def _all_steps(node: Node, command: ChangeLetters | EraseTraces) -> Procedure[in
 
 def _method(fields: Document) -> str:
     method = text_of(fields, "method", required=fields.get("method") is not None)
-    if method == METHOD:  # it would match every letter
+    if method == METHOD:  # The bare suffix "()" would match every letter.
         raise InvalidRequest(f"method={method!r}: give the name of a method")
     return method
 
@@ -417,7 +412,7 @@ def _letters(node: Node, query: Document) -> Procedure[Document]:
 def _selection(node: Node, fields: Document, action: Literal["requeue", "afresh", "dismiss"]) -> Procedure[tuple[ChangeLetters, int]]:
     """Return the command, and the number of all open letters.
 
-    Without open letters, callers don't send it. So they work while nodes of 0.7.0 remain.
+    Without open letters, callers don't send it.
     """
     name = name_of(fields)
     found = yield from node.letters(name)
@@ -464,7 +459,7 @@ def _retry(node: Node, document: Document) -> Procedure[Document]:
 def _skip(node: Node, document: Document) -> Procedure[Document]:
     fields = _fields(document, "key", "message")
     if fields.get("message") is not None:
-        raise InvalidRequest("message: a node of 0.8.0 would ignore it on this route, and skip any message; use /skip-named-message")
+        raise InvalidRequest("message: this route skips the first message, whichever that is; use /skip-named-message")
     return _skip_first(node, SkipMessage(name_of(fields), key_of(fields)))
 
 
@@ -481,7 +476,7 @@ def _shown_id(fields: Document) -> str:
 
 
 def _skip_first(node: Node, command: SkipMessage) -> Procedure[Document]:
-    yield BATCHES_END  # or the first message might be one that has succeeded before the one that hangs
+    yield BATCHES_END  # Without this pause, the first message might be one that has succeeded before the one that hangs.
     until = time.monotonic() + SKIP_PATIENCE
     # An error ends this loop, since a repeat after an unknown outcome could skip a second message.
     while "sending" in (step := (yield from node.step(command))).counts:
@@ -579,7 +574,7 @@ READS: Final[dict[str, Route]] = {
     "actor-paths": _paths,
     "actor-patches": _patches,
 }
-TOTALS: Final = ("actor-methods",)  # the reads without keys and values, which HTTP allows to the role `read`
+TOTALS: Final = ("actor-methods",)  # These reads return no keys or values, so HTTP allows them to the role `read`.
 CHANGES: Final[dict[str, Route]] = {
     **{name: partial(_one_command, operation) for name, operation in actors_api.ACTOR_OPERATIONS.items()},
     "delete-actor": _delete,

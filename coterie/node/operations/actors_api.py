@@ -21,20 +21,9 @@ from coterie.proto.record_batch import CLASS_HEADER, UNPLANNED_HEADER, is_name
 from coterie.proto.shown_arguments import arguments_document
 from coterie.proto.tagged_json import marked
 from coterie.proto.untrusted import decode_base64, encode_base64, shown
-from coterie.state.commands import Conflict, Counted, Progress, Stepped, decode_result
-from coterie.state.durable.commands import (
-    MAX_DATA,
-    MAX_KEY,
-    METHOD,
-    NO_STATE,
-    ChangeKey,
-    ReplaceState,
-    cron_in,
-    decode_actor,
-    lost_to_damage,
-    method_in,
-    unknown_actor,
-)
+from coterie.state.codec import decode_result
+from coterie.state.commands import Conflict, Counted, Progress, Stepped
+from coterie.state.durable.commands import ChangeKey, ReplaceState
 from coterie.state.durable.key_queries import (
     MAX_PAGE,
     Activity,
@@ -46,7 +35,9 @@ from coterie.state.durable.key_queries import (
     needs_retry,
     retry_time,
 )
+from coterie.state.durable.messages import MAX_DATA, MAX_KEY, METHOD, NO_STATE, cron_in, method_in
 from coterie.state.durable.repairs import CorrectState, id_of_message, revision_of_state
+from coterie.state.durable.replies import decode_actor, lost_to_damage, unknown_actor
 from coterie.state.durable.row_queries import RowPage
 from coterie.state.durable.timers import Timer
 from coterie.state.durable.tombstones import removed_at
@@ -224,7 +215,7 @@ def _summary(report: KeyReport) -> Document:
         "failures": head.failures,
         "retryAt": (retry_time(head) or None) if head.retry_at and not is_held else None,
         "needsRetry": is_held,
-        "reason": head.error or None,  # `error` marks a refusal
+        "reason": head.error or None,  # The field can't be named `error`, which marks a refusal.
         "waitsFor": _callees(report) if report.callees else [],
     }
     if head.shelves:
@@ -306,7 +297,7 @@ def _delete_key(document: Document) -> StateCommand:
 
 def _state(document: Document) -> bytes:
     data = optional(document, "data", decode_base64) or b""
-    raw = optional(document, "bytes", decode_base64)  # the state of a `ClusterActor[bytes]`
+    raw = optional(document, "bytes", decode_base64)  # This field carries the state of a `ClusterActor[bytes]`.
     if raw is not None and data:
         raise InvalidRequest("the request has both data and bytes; give one of them")
     try:

@@ -8,14 +8,14 @@ from typing import Any, Final
 import msgpack
 
 from coterie.actors.messages import Requeue
-from coterie.state.commands import decode
+from coterie.state.codec import decode
 from coterie.state.declarations import ops_in
 from coterie.state.durable import repairs
 from coterie.state.messages import StateBatch, StateCommand
 from coterie.transport.logs import Log
 
-_DATA: Final = frozenset({"put", "delete"})  # these write the application's data, which is no act of an operator
-_LEFT_OUT: Final = frozenset({"time", "action", "step_bytes", "history"})  # these add nothing to the log record and the route
+_DATA: Final = frozenset({"put", "delete"})  # These commands write the application's data, which is not an operator's action.
+_LEFT_OUT: Final = frozenset({"time", "action", "step_bytes", "history"})  # These fields add nothing to the log record and the route.
 # A key of an actor is often personal data, which must not outlast its deletion.
 _WITH_KEYS: Final = frozenset({"change_key", *ops_in(repairs)})
 
@@ -48,9 +48,9 @@ def _masked(name: str, value: object) -> object:
 def _log(node: str, route: str, target: str, caller: str, answer: Mapping[str, object]) -> None:
     caller = caller or "a process of this node"
     outcome = " ".join(f"{name}={value!r}" for name, value in answer.items())
-    # A warning, because a service that has not configured logging keeps no lower level.
+    # The level is warning, because a service that has not configured logging keeps no lower level.
     Log(f"coterie.{node}.audit", node).warning("%s %s, asked by %s: %s", route, target or "(all)", caller, outcome)
 
 
 def _shown(value: object) -> str:
-    return f"({len(value)} bytes)" if isinstance(value, bytes) else repr(value)  # a state stays out of the log
+    return f"({len(value)} bytes)" if isinstance(value, bytes) else repr(value)  # An actor's state must stay out of the log.

@@ -92,13 +92,14 @@ class _Reads:
     async def map(self, request: Request) -> Response:
         check_map(request.query_params.get("map", ""), role_of(request))
         answer = await self._service.answer(read_map(request.query_params))
-        return Response(await asyncio.to_thread(map_body, answer), media_type="application/json")  # a large map takes long
+        # A thread encodes the body, because a large map takes long.
+        return Response(await asyncio.to_thread(map_body, answer), media_type="application/json")
 
     async def locks(self, request: Request) -> Response:
         document = locks_document(await self._service.answer(READ_LOCKS))
         for lock in document["locks"]:
             lock["lock"] = shown_lock(lock["lock"], lock["token"], role_of(request))
-        document["locks"].sort(key=lambda lock: lock["lock"])  # the order must say nothing about hidden keys
+        document["locks"].sort(key=lambda lock: lock["lock"])  # The order must say nothing about hidden keys.
         return json_response(document)
 
     async def tasks(self, request: Request) -> Response:
@@ -107,7 +108,8 @@ class _Reads:
 
     async def task(self, request: Request) -> Response:
         answer = await self._service.answer(read_task(request.query_params))
-        return json_response(await asyncio.to_thread(task_document, answer, role_of(request)))  # its arguments may have 1 MiB
+        # A thread builds the document, because a task's arguments may have 1 MiB.
+        return json_response(await asyncio.to_thread(task_document, answer, role_of(request)))
 
     async def read_actor(self, route: str, request: Request) -> Response:
         return Response(await self._service.answer(_operate(route, request.query_params)) + b"\n", media_type="application/json")
@@ -121,7 +123,8 @@ class _Reads:
         changes = MapStream(lambda stream: self._service.request(StopWatch(stream)))
 
         async def lines(some: MapChanges) -> list[bytes]:
-            return await asyncio.to_thread(lambda: list(changes_lines(some)))  # a large map takes long, and other requests must not wait
+            # A large map takes long to encode, and other requests must not wait.
+            return await asyncio.to_thread(lambda: list(changes_lines(some)))
 
         return self._feed.response(await self._feed.open_stream(WatchMap(name, changes), lambda _: changes), lines)
 

@@ -12,8 +12,7 @@ from coterie.node.operations.key_lines import write_line, write_rows
 from coterie.state.durable.key_queries import MAX_PAGE
 from coterie.state.durable.row_queries import PAGE_BYTES, PAGE_ROWS
 
-ATTEMPTS: Final = 3  # to read the rows of a key that changes them meanwhile
-# A node of 0.10.0 ignores `asLines`, and describes every key.
+ATTEMPTS: Final = 3  # The export makes this many attempts to read the rows of a key that keeps changing them.
 _SWITCHES: Final = dict.fromkeys(("whole", "knowsRows", "firstRows", "asLines"), "true")
 
 
@@ -80,12 +79,13 @@ class Export:
             for attempt in range(1, ATTEMPTS + 1):
                 spool.seek(0)
                 spool.truncate()
-                if attempt > 1 or "rows" not in key:  # a page of keys has only the rows of small ones
+                if attempt > 1 or "rows" not in key:  # A page of keys includes the rows of small keys only.
                     key = self._get("actor-key", key=name, firstRows="true")
                 # Rows with numbers come last, since appends don't disturb them.
                 shelves = sorted(key.get("rows", ()), key=lambda shelf: shelf["ids"] == "int")
                 checks = (is_same for shelf in shelves for is_same in self._copy(name, shelf, spool))
-                if is_consistent := all(checks if attempt < ATTEMPTS else list(checks)):  # the last attempt copies all rows in any case
+                # The last attempt copies all rows, even if they are inconsistent.
+                if is_consistent := all(checks if attempt < ATTEMPTS else list(checks)):
                     break
             yield self._line(key, is_consistent)
             spool.seek(0)
@@ -97,7 +97,8 @@ class Export:
 
         Yields for each page whether it has the rows of the moment at which the state was read.
         """
-        bounds = {} if shelf["last"] in (None, (1 << 63) - 1) else {"before": str(shelf["last"] + 1)}  # without later appends
+        # The bound leaves out rows that are appended later.
+        bounds = {} if shelf["last"] in (None, (1 << 63) - 1) else {"before": str(shelf["last"] + 1)}
         page = shelf
         count = 0
         while page.get("ids") == shelf["ids"]:

@@ -10,32 +10,31 @@ import io
 import json
 import os
 import secrets
-import shutil
-import tempfile
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Final, NamedTuple
+from typing import IO, TYPE_CHECKING, Final, NamedTuple, cast
 
 from coterie.actors.errors import InvalidRequest, StorageError
-from coterie.moved import pickled_as_in_0_10
 from coterie.node.operations.actor_calls import Document
 from coterie.node.operations.key_lines import MAX_LINE, KeyLine, Marked, RowLine, read_line
-from coterie.state.commands import NOTHING, Command, Declined, Refused, decode_result, encode
-from coterie.state.durable.commands import RegisterActor, RowChanges
+from coterie.state.codec import decode_result, encode
+from coterie.state.commands import NOTHING, Command, Declined, Refused
+from coterie.state.durable.commands import RegisterActor
 from coterie.state.durable.repairs import ImportKeys, StageRows
+from coterie.state.durable.row_values import RowChanges
 from coterie.state.durable.user_rows import read_id
 from coterie.state.messages import AppliedBatch, StateCommand, request_encoded
 
 if TYPE_CHECKING:
     import sqlite3
 
-STEP_KEYS: Final = 256  # in one request
-STEP_ROWS: Final = 1024  # likewise
-STEP_BYTES: Final = 256 << 10  # likewise, unless it has only one line
-MAX_BODY: Final = MAX_LINE * 4 // 3 + 4096  # bytes of a request to the route
-MAX_NAMED: Final = 100  # kept keys in a result
-_PADDING: Final = " \t\r\n\ufeff\x1a"  # joined files have byte order marks and Ctrl-Z in their middle
+STEP_KEYS: Final = 256  # One request imports at most this many keys.
+STEP_ROWS: Final = 1024  # One request imports at most this many rows.
+STEP_BYTES: Final = 256 << 10  # One request has at most this many bytes, unless it has only one line.
+MAX_BODY: Final = MAX_LINE * 4 // 3 + 4096  # The route accepts a body of this many bytes.
+MAX_NAMED: Final = 100  # A result names at most this many of the keys that were kept.
+_PADDING: Final = " \t\r\n\ufeff\x1a"  # Joined files have byte order marks and Ctrl-Z in their middle.
 _SCHEMA: Final = """
 PRAGMA cache_size = -16384; -- KiB
 CREATE TABLE keys (number INTEGER PRIMARY KEY, key BLOB UNIQUE, line BLOB);
@@ -43,12 +42,11 @@ CREATE TABLE shelves (number, key, name, is_text, count, PRIMARY KEY (key, name)
 CREATE TABLE items (number INTEGER PRIMARY KEY, key, name, is_text, id, line, UNIQUE (key, name, id));
 """
 
-Send = Callable[[Document], Document]  # makes a POST /import-keys for one class
-_Key = tuple[int, bytes]  # after the number of its line
+Send = Callable[[Document], Document]  # The function sends a POST /import-keys for one class.
+_Key = tuple[int, bytes]  # The pair holds the number of a line, and the key on that line.
 Source = str | os.PathLike[str] | Iterable[str] | Iterable[bytes]
 
 
-@pickled_as_in_0_10
 class ImportResult(NamedTuple):
     """The outcome of an import of keys.
 
@@ -97,7 +95,7 @@ def import_request(name: str, data: bytes, overwrite: bool, drop_rows: bool, sta
     commands: list[Command] = [RegisterActor(name, keyed=True)]
     if rows:
         commands.append(StageRows(name, stamp, _as_changes(rows), overwrite))
-    if keys:  # without shelves, nodes of 0.9.0 know this command
+    if keys:
         commands.append(ImportKeys(name, [line.imported for line in keys], overwrite, shelves or None, stamp if shelves else ""))
     return request_encoded(list(map(encode, commands)), None)
 
@@ -148,18 +146,15 @@ def _repeated(number: int, first: int, what: str = "key") -> InvalidRequest:
 
 def lines_in(file: IO[bytes]) -> Iterator[str]:
     """Yield the lines of a file or a pipe in UTF-8, UTF-16 or UTF-32."""
-    with tempfile.TemporaryFile() as copy:  # a pipe can't return to its first bytes
-        shutil.copyfileobj(file, copy)
-        copy.seek(0)
-        encoding = json.detect_encoding(copy.read(4))
-        copy.seek(0)
-        # A wrong byte becomes a surrogate, so that `_checked` can name its line.
-        with io.TextIOWrapper(copy, encoding, "surrogateescape") as text:
-            try:
-                while line := text.readline(2 * MAX_LINE):
-                    yield line
-            except UnicodeError:
-                raise InvalidRequest(f"the file is not {encoding} throughout, so nothing was imported; save it as UTF-8") from None
+    buffered = io.BufferedReader(cast(io.RawIOBase, file))  # A pipe can't return to its first bytes, but this reader can peek at them.
+    encoding = json.detect_encoding(buffered.peek(4)[:4])
+    # A wrong byte becomes a surrogate, so that `_checked` can name its line.
+    with io.TextIOWrapper(buffered, encoding, "surrogateescape") as text:
+        try:
+            while line := text.readline(2 * MAX_LINE):
+                yield line
+        except UnicodeError:
+            raise InvalidRequest(f"the file is not {encoding} throughout, so nothing was imported; save it as UTF-8") from None
 
 
 def import_lines(
@@ -174,13 +169,13 @@ def import_lines(
     Args:
         tell: Gets the part of the work, and the number of lines that are done, and of all. 0: that is unknown.
     """
-    import sqlite3  # some builds of Python lack it, and nothing else needs it
+    import sqlite3  # The import is local, because some builds of Python lack sqlite3, and nothing else needs it.
 
     if drop_rows and not overwrite:
         raise InvalidRequest("only an import that overwrites can drop rows; add --overwrite, or overwrite=True")
     options = {"overwrite": overwrite, "dropRows": drop_rows, "importId": secrets.token_hex(16)}
     try:
-        with closing(sqlite3.connect("")) as spool:  # a file without a name
+        with closing(sqlite3.connect("")) as spool:  # The empty name gives a temporary file.
             spool.executescript(_SCHEMA)
             total = 0
             for each in _checked(lines):

@@ -22,12 +22,10 @@ from coterie.node.operations.actor_calls import Document
 from coterie.proto.packing import pack
 from coterie.proto.record_batch import CLASS_HEADER, CRON_HEADER, MAX_NAME, UNPLANNED_HEADER
 from coterie.proto.shown_arguments import arguments_document
-from coterie.state.durable.commands import (
+from coterie.state.durable.messages import (
     MAX_DATA,
     MAX_GROWN_STATE,
     MAX_KEY,
-    MAX_ROW_ID,
-    MAX_SHELVES,
     METHOD,
     NO_STATE,
     TimerChange,
@@ -36,6 +34,7 @@ from coterie.state.durable.commands import (
     method_in,
 )
 from coterie.state.durable.repairs import ImportedKey, ImportedShelf
+from coterie.state.durable.row_values import MAX_ROW_ID, MAX_SHELVES
 from coterie.state.durable.user_rows import TEXT, number_id
 from coterie.state.jobs import schedules
 from coterie.transport.escaping import escaped_json
@@ -46,14 +45,14 @@ if TYPE_CHECKING:
     from coterie.state.durable.key_queries import KeyReport
     from coterie.state.durable.timers import Timer
 
-MAX_LINE: Final = 12 << 20  # bytes. Its command must fit into one request
+MAX_LINE: Final = 12 << 20  # A line has at most this many bytes, since its command must fit into one request.
 USUAL_LINE: Final = 64 << 10  # A line of at most this many bytes exceeds no limit for a state, a message or the number of timers.
 USUAL_BRACKETS: Final = 200  # A usual value has at most this many arrays and objects, which bounds its depth.
-MAX_TIMERS: Final = 100_000  # of one key, as in `KeyCommits`
-LATEST: Final = 253_402_400_000  # Unix seconds, after the year 9999. So a time in milliseconds is refused
-_SCHEDULE: Final = ("name", "due", "every", "cron", "tz", "planned")  # the fields that a line takes from the route unchanged
+MAX_TIMERS: Final = 100_000  # One key has at most this many timers, as in `KeyCommits`.
+LATEST: Final = 253_402_400_000  # This limit in Unix seconds lies just after the year 9999, so a time in milliseconds is refused.
+_SCHEDULE: Final = ("name", "due", "every", "cron", "tz", "planned")  # A line takes these fields from the route unchanged.
 _ODD_FLOAT: Final = re.compile(rb"(?:^|[:,\[])-?(?:[0-9.]+e|0\.0000)")  # This may also match within a string, which only costs time.
-_OF_MANY: Final = re.compile(r"(\w*)\[([0-9]+)\]")  # a value of `*args`
+_OF_MANY: Final = re.compile(r"(\w*)\[([0-9]+)\]")  # This pattern matches the name of one value of `*args`, such as `args[0]`.
 
 
 class _Argument(msgspec.Struct, forbid_unknown_fields=True):
@@ -69,7 +68,7 @@ class _Timer(msgspec.Struct, forbid_unknown_fields=True, rename={"cls": "class"}
     every: Annotated[float, Meta(ge=0.01, le=LATEST)] | None = None
     cron: str | None = None
     tz: str = "UTC"
-    planned: bool = True  # False: `due` is no tick, and a process must plan the next one
+    planned: bool = True  # If this is false, `due` is not a tick, and a process must plan the next tick.
     method: Annotated[str, Meta(min_length=1)] | None = None
     arguments: list[_Argument] = []
     call: bytes | None = None
@@ -93,12 +92,12 @@ class _Row(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class _AnyLine(msgspec.Struct):
-    of: Raw = Raw()  # only a row has it
+    of: Raw = Raw()  # Only the line of a row has this field.
 
 
 class _Line(msgspec.Struct, forbid_unknown_fields=True):
     key: str | int
-    state: Raw = Raw()  # empty if it is missing, whereas null is a state
+    state: Raw = Raw()  # A missing state is empty, whereas null is a valid state.
     lost: bool = False
     timers: Annotated[list[_Timer], Meta(max_length=MAX_TIMERS)] = []
     rows: dict[str, _Shelf] | None = None
@@ -127,7 +126,7 @@ class _UsualLine(msgspec.Struct, forbid_unknown_fields=True):
 
 class KeyLine(NamedTuple):
     imported: ImportedKey
-    shelves: dict[str, ImportedShelf] | None  # None: the line knows nothing of rows
+    shelves: dict[str, ImportedShelf] | None  # The field is None if the line says nothing about rows.
 
 
 class RowLine(NamedTuple):
@@ -226,7 +225,7 @@ def write_rows(key: str, name: str, items: Iterable[Document]) -> list[bytes]:
 def _written_timer(timer: Document) -> bytes:
     data = base64.b64decode(timer["data"])
     fields: dict[str, object] = {field: timer[field] for field in _SCHEDULE if field in timer}
-    digest = timer.get("digest")  # a node of 0.7.0 has no such field
+    digest = timer.get("digest")
     if digest and timer["every"] and digest != _usual_digest(_milliseconds(timer["every"]), data, timer["method"], timer["class"]):
         fields["digest"] = digest
     if not timer["method"]:
@@ -295,7 +294,7 @@ def read_any_line(compact: bytes) -> KeyLine | RowLine:
         return _read_row(key, line)
     if line.lost and line.state:
         raise ValueError('it has both "state" and "lost"')
-    if not (line.lost or line.state or line.timers):  # overwriting would delete the key
+    if not (line.lost or line.state or line.timers):  # Overwriting with such a line would delete the key.
         raise ValueError('it has neither "state" nor "timers"')
     if len({timer.name for timer in line.timers}) < len(line.timers):
         raise ValueError("two of its timers have the same name")
@@ -338,7 +337,8 @@ def _check_size(what: str, data: bytes, most: int, least: int = 0) -> None:
 
 def _read_timer(timer: _Timer) -> TimerChange:
     _check_size("the name of a timer", timer.name.encode(), MAX_NAME, least=1)
-    if timer.method and not (timer.method.isidentifier() and unicodedata.is_normalized("NFKC", timer.method)):  # as Python stores names
+    # Python stores names in the normal form NFKC.
+    if timer.method and not (timer.method.isidentifier() and unicodedata.is_normalized("NFKC", timer.method)):
         raise ValueError(f"{timer.method!r:.80} can't be the name of a method")
     if timer.method and not (timer.message or timer.cls):
         data = _call_of(timer)
@@ -382,7 +382,7 @@ def _call_of(timer: _Timer) -> bytes:
     if timer.call is None:
         return _packed(timer.arguments)
     stored = _ARGUMENTS.decode(_compact(arguments_document(timer.call)))
-    if _comparable(stored) != _comparable(timer.arguments):  # the edit would be ignored
+    if _comparable(stored) != _comparable(timer.arguments):  # The call takes precedence, so an edit of the arguments would be ignored.
         raise ValueError(f'the "arguments" of its timer {timer.name!r} differ from its "call", which you must remove to change them')
     return timer.call
 
@@ -400,7 +400,7 @@ def _packed(arguments: list[_Argument]) -> bytes:
         data = as_stored(bytes(argument.value)) if argument.data is None else argument.data
         of_many = _OF_MANY.fullmatch(argument.name)
         name = of_many[1] if of_many else argument.name
-        if not name.isidentifier():  # without its annotation, the value could arrive as another type
+        if not name.isidentifier():  # Without its parameter's annotation, the value could arrive as another type.
             raise ValueError(f'the argument {argument.name!r:.80} names no parameter, so it needs the "call" that version 0.8.0 exports')
         if not of_many and name not in named:
             named[name] = data
@@ -416,7 +416,7 @@ def _usual_digest(every: int, data: bytes, method: str | None, cls: str | None) 
 
     With another digest, a method that sets the same timer again would drop its waiting tick.
     """
-    try:  # `data` is encoded anew, because a tool may have saved the same values with other escapes
+    try:  # `data` is encoded anew, because a tool may have saved the same values with other escapes.
         if method:
             values = {name: json.loads(each) for name, each in msgspec.msgpack.decode(data, type=dict[str, bytes]).items()}
             in_order = _in_order([list(values.values()), {}])

@@ -13,9 +13,9 @@ from coterie.mesh.broadcasts.messages import RESERVED, LiveMessage
 from coterie.state.tasks.commands import CELERY
 from coterie.transport.tokens import Role
 
-_DIGEST: Final = re.compile("[0-9a-f]{64}")  # replaces a long name of Celery
-_HEAD: Final = re.compile(rb"[0-9a-f]{16}\x00.\x00.", re.DOTALL)  # of each part that `coterie.celery.live` sends
-_CACHE_LOCK: Final = re.compile("cache/[^/]*/")  # precedes the key in the names of `coterie.django.cache_lock`
+_DIGEST: Final = re.compile("[0-9a-f]{64}")  # Such a digest replaces a long name of Celery.
+_HEAD: Final = re.compile(rb"[0-9a-f]{16}\x00.\x00.", re.DOTALL)  # This header begins each part that `coterie.celery.live` sends.
+_CACHE_LOCK: Final = re.compile("cache/[^/]*/")  # This prefix precedes the key in the lock names of `coterie.django.cache_lock`.
 
 
 def check_broadcast(name: str, role: Role) -> None:
@@ -34,8 +34,8 @@ def is_hidden(message: LiveMessage, role: Role) -> bool:
 
 def check_map(name: str, role: Role) -> None:
     """Raise AccessDenied if a role may not see the keys and values of a map."""
-    has_stamps = name.startswith(CELERY) and name.endswith("revokes")  # they are headers of tasks
-    has_entries = "/celery-beat/" in f"/{name}/"  # `add_periodic_task` names an entry after its arguments
+    has_stamps = name.startswith(CELERY) and name.endswith("revokes")  # Celery's stamps are headers of tasks.
+    has_entries = "/celery-beat/" in f"/{name}/"  # `add_periodic_task` names an entry after its arguments.
     if role < Role.OPERATE and (has_stamps or has_entries):
         raise _refusal(f"reading the map {name!r:.80}", role)
 
@@ -43,7 +43,7 @@ def check_map(name: str, role: Role) -> None:
 def shown_lock(name: str, token: int, role: Role) -> str:
     """Return a lock's name, without a cache's key if the role may not see it."""
     if role < Role.OPERATE and (found := _CACHE_LOCK.match(name)):
-        return f"{found[0]}(hidden key, token {token})"  # a digest would give away a short key
+        return f"{found[0]}(hidden key, token {token})"  # Even a digest would give away a short key.
     return name
 
 

@@ -10,7 +10,7 @@ from coterie.node.operations.shown_history import attempt_document, cut_document
 from coterie.node.operations.shown_waits import wait_document
 from coterie.state.durable.call_queries import OpenCall, OpenCalls
 from coterie.state.durable.calls import BOUNDS, FAILED, FAILED_AGAIN, REFUSED, Tally
-from coterie.state.durable.commands import METHOD
+from coterie.state.durable.messages import METHOD
 
 
 def calls_document(page: OpenCalls, now: float) -> Document:

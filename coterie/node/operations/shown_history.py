@@ -14,15 +14,16 @@ from coterie.actors.runtime.durations import seconds
 from coterie.node.operations.actors_api import key_of, name_of, text_of
 from coterie.proto.shown_arguments import kept_arguments_text, value_text
 from coterie.proto.untrusted import shown
-from coterie.state.durable.commands import METHOD, NODE_WAITS, Cut
 from coterie.state.durable.history_queries import HistoryPage, HistoryQuery
 from coterie.state.durable.history_tables import PastAttempt, PastStep, Record, Sender
+from coterie.state.durable.journal_values import NODE_WAITS, Cut
+from coterie.state.durable.messages import METHOD
 from coterie.state.tables import number_key
 
 FIELDS: Final = ("key", "record", "messageId", "method", "outcome", "suspect", "since", "until", "call", "sentBy", "after", "oldestFirst")
 SEARCH_FIELDS: Final = ("minDuration", "hadError", "changed", "contains", "warned")
 OUTCOMES: Final = ("succeeded", "failed", "letter", "skipped", "cancelled", "unfinished", "unknown", "replaced", "imported", "deleted")
-CLOCK_MARGIN: Final = 2.0  # seconds by which a link looks further back, since a new leader may have another time
+CLOCK_MARGIN: Final = 2.0  # A link looks this many seconds further back, since a new leader may have another time.
 IS_OFF: Final = 'this actor records only messages that may have repeated an effect; register its class with history="7d" to record all'
 
 
@@ -91,7 +92,7 @@ def _time_in(fields: Document, field: str, now: float) -> bytes | None:
 def _unix_time(text: str, now: float) -> float:
     if re.fullmatch(r"[0-9]{1,11}(\.[0-9]*)?", text):
         return float(text)
-    if not text.isdigit():  # such as milliseconds
+    if not text.isdigit():  # A longer number, such as a time in milliseconds, must not count as a duration.
         with contextlib.suppress(ValueError):
             return now - seconds(text)
     if (time := datetime.fromisoformat(text)).tzinfo is None:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from coterie.actors.management.requests import Document
-from coterie.state.durable.commands import METHOD
 from coterie.state.durable.departures import ShownEvent
+from coterie.state.durable.messages import METHOD
 from coterie.state.durable.path_queries import BegunMessage, Group, PathPage
 
 

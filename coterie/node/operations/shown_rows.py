@@ -7,8 +7,8 @@ import re
 from coterie.actors.errors import InvalidRequest
 from coterie.node.operations.actor_calls import Document
 from coterie.proto.untrusted import encode_base64
-from coterie.state.durable.commands import MAX_ROW_ID, Shelf
 from coterie.state.durable.row_queries import RowPage
+from coterie.state.durable.row_values import MAX_ROW_ID, Shelf
 from coterie.state.durable.user_rows import TEXT, number_id, read_id
 
 
@@ -25,7 +25,8 @@ def rows_document(name: str, shelf: Shelf, page: RowPage) -> Document:
         "edition": f"{shelf.space.hex()}-{shelf.edits}",
         "items": items,
         "more": has_more,
-        "next": str(items[-1]["id"]) if has_more and items else None,  # as text, since JavaScript would round a large number
+        # The id is sent as text, since JavaScript would round a large number.
+        "next": str(items[-1]["id"]) if has_more and items else None,
     }
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from coterie.actors.management.requests import Document
-from coterie.state.durable.commands import METHOD
+from coterie.state.durable.messages import METHOD
 from coterie.state.durable.wait_queries import ShownWait, WaitPage
 
 

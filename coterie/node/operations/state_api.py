@@ -22,7 +22,8 @@ from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.durations import LONGEST, seconds
 from coterie.proto.packing import pack
 from coterie.proto.untrusted import decode_base64, dump_json, encode_base64, shown
-from coterie.state.commands import BreakLock, Conflict, Delete, Done, PutKey, Refused, Result, decode_result
+from coterie.state.codec import decode_result
+from coterie.state.commands import BreakLock, Conflict, Delete, Done, PutKey, Refused, Result
 from coterie.state.messages import MapChanges, StateCommand, StateRead, request
 from coterie.transport.tokens import Role
 
@@ -202,7 +203,7 @@ def locks_document(answer: bytes) -> Document:
     for name, places in sorted(msgpack.unpackb(answer).items()):
         (node, process, _, ttl, _, token, since, *timing), *queue = places
         waiting = [{"node": place[0], "process": place[1]} for place in queue]
-        timeout = timing[0] if timing and timing[0] < LONGEST else None  # a waiter without a timeout claims the longest one
+        timeout = timing[0] if timing and timing[0] < LONGEST else None  # A waiter without a timeout claims the longest timeout.
         holder = {"node": node, "process": process, "token": token, "since": since / 1000, "ttl": ttl, "timeout": timeout}
         locks.append({"lock": name, **holder, "queue": waiting})
     return {"locks": locks}

@@ -19,7 +19,9 @@ from coterie.proto.record_batch import MAX_NAME
 from coterie.proto.shown_arguments import arguments_document, value_document
 from coterie.proto.status_warnings import HIDDEN
 from coterie.proto.untrusted import shown
-from coterie.state.commands import Counted, decode_result, utf8
+from coterie.state.checks import utf8
+from coterie.state.codec import decode_result
+from coterie.state.commands import Counted
 from coterie.state.messages import AppliedBatch, StateCommand, StateRead, request
 from coterie.state.tasks.commands import (
     CELERY,
@@ -36,7 +38,7 @@ from coterie.state.tasks.reports import MAX_PAGE
 from coterie.state.tasks.warnings import DEFAULT_QUEUE, DJANGO, pid_of
 from coterie.transport.tokens import Role
 
-PAGE: Final = 100  # tasks in a list without `limit`
+PAGE: Final = 100  # A list has this many tasks unless the query gives a `limit`.
 STATES: Final = get_args(TaskState)
 
 
@@ -67,7 +69,7 @@ def read_tasks(query: dict[str, Any]) -> tuple[StateRead, int]:
     if not 0 < limit <= MAX_PAGE:
         raise InvalidRequest(f"limit={limit}: give 1 to {MAX_PAGE}, and ask for further pages with after")
     newest = bool(optional(query, "newest", switch))
-    size = limit if newest else limit + 1  # one more shows whether another page follows
+    size = limit if newest else limit + 1  # One extra task shows whether another page follows.
     return StateRead("tasks", pack((_name(query, "name"), state, _whole(query, "after", 0), size, _name(query, "queue"), newest))), limit
 
 
@@ -96,8 +98,8 @@ def task_document(answer: bytes, role: Role) -> Document:
     is_report = task.name.startswith(DJANGO)
     traceback = _traceback(result) if is_report or task.state != "succeeded" else None
     return _summary(task, role) | {
-        "arguments": arguments(task.arguments) if task.arguments else None,  # a task that has succeeded no longer has them
-        "result": None if traceback and not is_report else result,  # such notes have nothing else
+        "arguments": arguments(task.arguments) if task.arguments else None,  # A task that has succeeded no longer has its arguments.
+        "result": None if traceback and not is_report else result,  # The result is left out if it holds nothing but the traceback.
         "headers": task.headers,
         "traceback": traceback,
         "hidden": False,
@@ -160,7 +162,8 @@ def _of_celery(data: bytes) -> list[Document]:
 
 
 def _parser(action: str) -> Callable[[Document], StateCommand]:
-    @named("id", "name", "all", "force", any_of=("id",), task="name")  # an ignored filter, such as `key`, would change too many tasks
+    # Unknown fields are refused, because an ignored filter, such as `key`, would change too many tasks.
+    @named("id", "name", "all", "force", any_of=("id",), task="name")
     def parse(document: Document) -> StateCommand:
         task_id, name, everything = _name(document, "id"), _name(document, "name"), bool(optional(document, "all", switch))
         whole_queues = action in ("pause", "resume")

@@ -35,7 +35,7 @@ from coterie.proto.command import UnknownCommand
 from coterie.proto.errors import WireError, brief
 from coterie.proto.packing import unpack
 from coterie.proto.record_batch import MAX_NAME
-from coterie.state import commands
+from coterie.state import codec, commands
 from coterie.state.messages import (
     MAX_BATCH,
     STATE_COMMANDS,
@@ -50,15 +50,15 @@ from coterie.state.messages import (
 from coterie.transport.quota import Quota
 from coterie.transport.tokens import Role, TokenFile
 
-MAX_OPEN: Final = 65_536  # unanswered requests of one client, besides publishes, which the publisher limits
-MAX_OPEN_CONTROL: Final = 4096  # the same for requests that wait in the inbox of the supervisor or of the port
-MAX_WATCHES: Final = 4096  # of maps
-MAX_OWN_WATCHES: Final = 1024  # of locks, jobs, tasks and the age of views, which the library opens for itself
+MAX_OPEN: Final = 65_536  # One client may have this many unanswered requests, not counting publishes, which the publisher limits.
+MAX_OPEN_CONTROL: Final = 4096  # One client may have this many requests waiting in the inbox of the supervisor or of the port.
+MAX_WATCHES: Final = 4096  # One client may have this many watches of maps.
+MAX_OWN_WATCHES: Final = 1024  # The library may open this many watches for itself: of locks, jobs, tasks and the age of views.
 MAX_HANDLERS: Final = 4096
-MAX_REASONS: Final = 64  # of lost publishes, from all clients; each is a label of a metric
-MAX_QUERY: Final = 1 << 18  # bytes
-MAX_TICKET: Final = 16  # bytes
-MAX_TEXT: Final = 1 << 16  # characters of a name or a pattern in an internal message
+MAX_REASONS: Final = 64  # All clients together may report this many reasons for lost publishes, since each is a label of a metric.
+MAX_QUERY: Final = 1 << 18  # A query has at most this many bytes.
+MAX_TICKET: Final = 16  # A ticket has at most this many bytes.
+MAX_TEXT: Final = 1 << 16  # A name or a pattern in an internal message has at most this many characters.
 
 _FOR_PORT: Final = frozenset(
     {ClientHello, Attach, OfferHandler, OpenWatch, CloseWatch, Losses, StartTracing, live.Listen, live.StopListening}
@@ -75,7 +75,7 @@ _FREQUENT: Final = frozenset(
         CacheChange,
         *STATE_COMMANDS,
     }
-    | {OpenWatch, CloseWatch}  # a client that moves opens all its watches at once
+    | {OpenWatch, CloseWatch}  # A client that moves to this node opens all its watches at once.
     | live.LIVE_REQUESTS
 )
 CLASSES: Final = frozenset(
@@ -123,7 +123,7 @@ def _one_of(*classes: type) -> Callable[[Any], bool]:
     return lambda value: value.__class__ in classes
 
 
-# {internal class: {field: whether a value is valid}}
+# This table maps each internal class to its fields, and each field to a function that checks its value.
 _FIELDS: Final[dict[type, dict[str, Callable[[Any], bool]]]] = {
     **{
         kind: {"after": _number, "again": _flag, "moves": _flag, "op": _text, "data": _one_of(bytes), "awaits": _ticket}
@@ -174,8 +174,8 @@ def _check_commands(message: StateCommand, process: str) -> None:
         for op, data in batch:
             if op in commands.OPS and op not in COMMANDS:
                 raise AccessDenied(f"only nodes may send the command {op}")
-            unpack(data, brief(op), MAX_QUERY)  # within limits, unlike `decode`
-            command: Any = commands.decode(op, data)
+            unpack(data, brief(op), MAX_QUERY)  # `unpack` checks the data within limits, which `decode` doesn't.
+            command: Any = codec.decode(op, data)
             if hasattr(command, "process") and (command.node, command.process) != (client_node(process), process):
                 raise AccessDenied(f"{op}: a client may act only for itself, not for {brief(command.process)}")
     except CoterieError:
@@ -191,7 +191,7 @@ def _arguments(query: StateRead) -> list[object]:
         arguments = unpack(query.data, query.op[:80])
     except WireError as error:
         raise InvalidRequest(f"the data of the query is not valid: {error}") from None
-    return list(arguments) if isinstance(arguments, Iterable) else []  # the node unpacks any iterable, not only a list
+    return list(arguments) if isinstance(arguments, Iterable) else []  # The node unpacks any iterable, not only a list.
 
 
 def _check_names(request: object, role: Role) -> None:
@@ -264,7 +264,7 @@ class Guard:
     def _greet(self, hello: ClientHello) -> None:
         if self._greeted:
             raise InvalidRequest("send ClientHello only once on each connection")
-        self._greeted, self._process = True, hello.process  # the port checks the name
+        self._greeted, self._process = True, hello.process  # The port checks the process's name.
         self._token = hello.token if hello.token.__class__ is str and hello.token.isascii() else ""
         role = Role.ADMIN if self._tokens is None else self._tokens.role_of(self._token)
         if role is None:
@@ -308,7 +308,7 @@ class Guard:
             _add(self._handlers, request.handler.name, MAX_HANDLERS, "functions")
         elif kind is Losses:
             return Losses({self._reason(reason): count for reason, count in request.publishes.items()}, request.events)
-        elif hasattr(request, "by"):  # the log names who has changed the quorum, so a client must not choose that
+        elif hasattr(request, "by"):  # The log names who has changed the quorum, so a client must not choose that name.
             return attrs.evolve(
                 request, by=f"the client at {describe_caller(self._peer, Role.NODE if self._tokens is None else self.role)}"
             )

@@ -26,12 +26,12 @@ from coterie.transport.tls_stream import TlsSession
 
 S = TypeVar("S", bound=Sized)
 
-MAX_HELLO: Final = 4096  # bytes of a frame, until the node has welcomed the client
-FRAME_TIME: Final = 60.0  # seconds for a frame to arrive, so that a slow client can't keep memory from the others
-ROOM_PAUSE: Final = 0.02  # seconds between attempts to get memory for a large frame
-MAX_PARTS: Final = 1 << 18  # values in one message
-CONTAINER_PARTS: Final = 8  # what a list, a map or an object counts besides its values
-MAX_DEPTH: Final = 4  # of objects in objects; each level takes 40 KiB of the thread's stack
+MAX_HELLO: Final = 4096  # A frame has at most this many bytes until the node has welcomed the client.
+FRAME_TIME: Final = 60.0  # A frame must arrive within this many seconds, so that a slow client can't keep memory from the others.
+ROOM_PAUSE: Final = 0.02  # Two attempts to get memory for a large frame are this many seconds apart.
+MAX_PARTS: Final = 1 << 18  # One message has at most this many values.
+CONTAINER_PARTS: Final = 8  # A list, a map or an object counts as this many values, besides those that it contains.
+MAX_DEPTH: Final = 4  # Objects may nest this deep. Each level takes 40 KiB of the thread's stack.
 
 
 class Forbidden(NamedTuple):
@@ -69,7 +69,7 @@ class Decoder:
             ext_hook=self._extension,
             list_hook=self._count,
             object_hook=self._count,
-            max_array_len=2 * MAX_RECORDS,  # so that the publisher explains its own limit
+            max_array_len=2 * MAX_RECORDS,  # This limit is above the publisher's, so that the publisher can explain its own.
             max_map_len=MAX_RECORDS,
             use_list=False,
             strict_map_key=False,
@@ -106,7 +106,7 @@ def _values(data: bytes) -> Iterator[memoryview]:
     """
     view, start, size = memoryview(data), 0, len(data)
     unpacker = msgpack.Unpacker(read_size=min(size, READ_BYTES) or 1, max_buffer_size=size or 1)
-    for offset in range(0, size, READ_BYTES):  # in pieces, so that other threads get the interpreter
+    for offset in range(0, size, READ_BYTES):  # The data is fed in pieces, so that other threads get the interpreter.
         unpacker.feed(view[offset : offset + READ_BYTES])
         try:
             while start < size:

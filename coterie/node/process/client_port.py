@@ -57,13 +57,16 @@ from coterie.node.ipc.telemetry import Losses
 from coterie.node.operations.private_names import is_hidden
 from coterie.node.process.client_guard import CLASSES, Guard, checked_answer
 from coterie.node.process.client_input import ClientConnection, Decoder, has_first_frame
-from coterie.node.process.server import LEAVE_PATIENCE, MAX_EVENTS, MAX_UNREAD_BYTES, NamedHandlerRef, ServiceProcess, fail_calls
+from coterie.node.process.handler_proxies import NamedHandlerRef
+from coterie.node.process.server import LEAVE_PATIENCE, MAX_EVENTS, MAX_UNREAD_BYTES
+from coterie.node.process.service_process import ServiceProcess, fail_calls
 from coterie.node.reference import ClusterRef
 from coterie.node.start import Components
 from coterie.proto.client_names import is_client
 from coterie.proto.errors import brief
 from coterie.proto.packing import pack
 from coterie.proto.record_batch import MAX_NAME
+from coterie.proto.versions import is_unsupported, unsupported
 from coterie.state.messages import ClientsHeard, StateRead
 from coterie.transport.addresses import advertised, host_of, parse_address
 from coterie.transport.budget import Budget, Meter
@@ -77,16 +80,17 @@ from coterie.transport.stream import tune
 from coterie.transport.tls_stream import TlsSession, accept_tls, has_first_record
 from coterie.transport.tokens import Role, TokenFile
 
-MAX_CLIENTS: Final = 4096  # connections; each has two threads
-MAX_NEW: Final = 512  # of them, those that the node has not welcomed yet
-MAX_SILENT: Final = 1024  # further connections, which have no thread because their first message is not complete
-NEW_GRACE: Final = 0.5  # seconds before a newer one can evict such a connection; all clients of a dead node come at once
-TICK: Final = HEARTBEAT / 2  # seconds between checks of the quorum and of the clients
-QUORUM_PATIENCE: Final = 2.0  # seconds without a confirmed read after which the clients should look for another node
-HEARD_FOR: Final = OVERDUE + TICK  # seconds after a client's last bytes for which the node renews its leases
+MAX_CLIENTS: Final = 4096  # The port serves at most this many connections, each of which has two threads.
+MAX_NEW: Final = 512  # At most this many of those connections may still wait for the node's welcome.
+MAX_SILENT: Final = 1024  # This many further connections may wait without a thread, because their first message is not complete.
+# A newer connection can evict a waiting one only after this many seconds, since all clients of a dead node come at once.
+NEW_GRACE: Final = 0.5
+TICK: Final = HEARTBEAT / 2  # The port checks the quorum and the clients at this interval, in seconds.
+QUORUM_PATIENCE: Final = 2.0  # After this many seconds without a confirmed read, the clients should look for another node.
+HEARD_FOR: Final = OVERDUE + TICK  # The node renews a client's leases for this many seconds after that client's last bytes.
 
-MAX_INCOMPLETE: Final = 256 << 20  # bytes of the large frames that all clients are sending
-MAX_UNSENT: Final = 512 << 20  # bytes that may wait for all clients together
+MAX_INCOMPLETE: Final = 256 << 20  # The large frames that all clients are still sending may take this many bytes together.
+MAX_UNSENT: Final = 512 << 20  # This many bytes may wait for all clients together.
 
 
 class _Limits(NamedTuple):
@@ -154,14 +158,14 @@ class Client(ServiceProcess):
 
     def _respond(self, message: Any, reply: LightFuture) -> Any:
         if message.__class__ is PublishRun and not (self.process and self.guard.role >= Role.OPERATE):
-            return None  # each publish then comes alone, and gets its error
+            return None  # The run is declined, so each publish comes alone and gets its own error.
         if not self.process and message.__class__ is not ClientHello:
             raise InvalidRequest("a client must send ClientHello first, and wait for the answer")
         message, reply = self.guard.admit(message, reply)
         if message.__class__ in (ClientHello, Attach, OfferHandler):
             self._server.ask_for(_Received(self, message), reply)
             return LATER
-        if message.__class__ is StartTracing:  # the spans of a node stay on its machine
+        if message.__class__ is StartTracing:  # A node's spans stay on its machine, so the request has no effect.
             return True
         if message.__class__ is Losses:
             super()._respond(message, reply)
@@ -208,10 +212,10 @@ class ClientPort(Actor[ClientPortMessage]):
         self._clients: dict[Client, None] = {}
         self._state = CurrentState()
         self._leaving = False
-        self._heard_changed = True  # whether the shared state must learn of the clients
+        self._heard_changed = True  # This flag is true if the shared state needs a new report on the clients.
         self._probe: LightFuture | None = None
-        self._confirmed_at, self._index = -math.inf, 0  # of the latest read that a quorum has confirmed
-        self._serving = True  # as the clients know it
+        self._confirmed_at, self._index = -math.inf, 0  # These are the time and the index of the latest read that a quorum has confirmed.
+        self._serving = True  # This is the state that the last heartbeat reported to the clients.
         self._tick_at = self._beat_at = -math.inf
 
     def on_start(self) -> None:
@@ -251,7 +255,7 @@ class ClientPort(Actor[ClientPortMessage]):
             return
         try:
             run_in_thread(f"{self.node}/client-handshake", partial(self._shake_hands, slot))
-        except RuntimeError as error:  # the system refused to create a thread
+        except RuntimeError as error:  # The system refused to create a thread.
             self._refuse(slot, "no thread", error)
 
     def _shake_hands(self, slot: Accepted) -> None:
@@ -260,7 +264,8 @@ class ClientPort(Actor[ClientPortMessage]):
             tune(slot.sock)
             session = accept_tls(slot.sock, tls) if tls is not None else None
         except TlsError as error:
-            self._handshakes.spend(host_of(slot.peer), time.thread_time())  # this thread has done nothing else
+            # This thread has done nothing else, so all its processor time counts for the handshake.
+            self._handshakes.spend(host_of(slot.peer), time.thread_time())
             self._complain.tls(error, slot.peer, prefix="")
             self._close(slot)
         except OSError as error:
@@ -310,6 +315,8 @@ class ClientPort(Actor[ClientPortMessage]):
             raise VersionMismatch(
                 f"the node {self.node} ({__version__}) speaks protocol {PROTOCOL}, and the client {brief(hello.protocol, 20)}; upgrade the older one"
             )
+        if is_unsupported(version := str(hello.version)):
+            raise VersionMismatch(unsupported("this client", version, __version__))
         if client.process or not (isinstance(hello.process, str) and is_client(hello.process) and len(hello.process) < MAX_NAME // 2):
             raise InvalidRequest(f"process={brief(hello.process)}: give one name of the form PID-RANDOM@HOST for each connection")
         if hello.data_dir and hello.data_dir not in self._directory_names:
@@ -333,13 +340,13 @@ class ClientPort(Actor[ClientPortMessage]):
             self._limit.prove(client.slot)
             self._new.remove(client.slot)
             client.connection.trust()
-            reply.set(ClientWelcome(PROTOCOL, __version__, self.node, dict(self._components.addresses), history, index, time.time(), True))
+            reply.set(ClientWelcome(PROTOCOL, __version__, self.node, dict(self._components.addresses), history, index, time.time()))
 
     def _attach(self, client: Client) -> bool:
         if client.attached:
             return True
         client.attached = True
-        self._report_heard()  # now, since the client's next request may ask about a lease
+        self._report_heard()  # The report can't wait, since the client's next request may ask about a lease.
         self.log.debug("the client %s uses this node, from %s", client.process, client.slot.peer)
         for event in self._state.events():
             client.connection.tell(shown_event(event, client.guard.role))
@@ -353,7 +360,7 @@ class ClientPort(Actor[ClientPortMessage]):
         client.stop_listening()
         self._clients.pop(client, None)
         self._heard_changed |= client.attached
-        self._end_handlers(client)  # first, so that the node sends the failed calls to nobody else
+        self._end_handlers(client)  # The handlers end first, so that the node sends the failed calls to nobody else.
         fail_calls(unanswered)
 
     def _leave(self) -> Any:
@@ -388,7 +395,7 @@ class ClientPort(Actor[ClientPortMessage]):
         registration = attrs.evolve(offer.handler, ref=handler, name=f"{name}{OF_PROCESS}client-{client.number}")
         registered: LightFuture = self._node.ask(registration, block=False)
         if before is not None:
-            registered.on_done(before.stop)  # so that no record finds a dead handler
+            registered.on_done(before.stop)  # The old handler stops only after the registration, so that no record finds a dead handler.
         registered.pass_to(self.reply_to)
         return LATER
 
@@ -419,7 +426,8 @@ class ClientPort(Actor[ClientPortMessage]):
             self._beat_at, self._serving = now + HEARTBEAT - TICK / 2, serving
             beats = {heard: encode_tell(Heartbeat(serving and heard, self._index)) for heard in (False, True)}
             for client in self._clients:
-                if client.attached and not client.connection.backlog:  # otherwise the client gets other bytes, or none
+                # A client with a backlog needs no heartbeat, since it gets other bytes, or none at all.
+                if client.attached and not client.connection.backlog:
                     client.connection.send_encoded(beats[now < client.connection.heard_at + OVERDUE])
 
     def _enforce_limits(self) -> None:
@@ -442,8 +450,9 @@ class ClientPort(Actor[ClientPortMessage]):
     def _report_heard(self) -> None:
         until: dict[str, float] = {}
         for client in self._clients:
-            # A reader owns nothing, and could keep the locks of a dead client by taking its name.
-            if client.attached and client.guard.role >= Role.OPERATE:  # its previous connection may still be open
+            # A reader owns nothing, and could keep the locks of a dead client by taking its name. The latest time counts, because a
+            # client's previous connection may still be open.
+            if client.attached and client.guard.role >= Role.OPERATE:
                 until[client.process] = max(client.connection.heard_at + HEARD_FOR, until.get(client.process, -math.inf))
         self._heard_changed = False
         self._components.replication.state.send(ClientsHeard(until))
@@ -467,5 +476,5 @@ def open_port(config: Config, node: ClusterRef, components: Components) -> None:
 
 def _send_away(port: Ref[ClientPortMessage]) -> None:
     """Let the clients move to other nodes."""
-    with contextlib.suppress(pykka.Timeout, pykka.ActorDeadError):  # a client is paused
+    with contextlib.suppress(pykka.Timeout, pykka.ActorDeadError):  # The request times out if a client is paused.
         port.ask(Leaving(), timeout=LEAVE_PATIENCE)

@@ -26,7 +26,7 @@ from coterie.transport.tokens import Role
 REQUESTS: Final[dict[type, Role]] = {
     **dict.fromkeys((messages.Status, messages.GetFailure, messages.GetAddresses, messages.Read), Role.READ),
     **dict.fromkeys((ClientHello, Attach, CloseWatch, Losses, StartTracing), Role.READ),
-    **dict.fromkeys((StateRead, OpenWatch, cache.CacheRead), Role.READ),  # their content may need more
+    **dict.fromkeys((StateRead, OpenWatch, cache.CacheRead), Role.READ),  # The content of these requests may need a higher role.
     **dict.fromkeys((messages.Publish, PublishRun, messages.PublishMany, messages.Apply, messages.Write), Role.OPERATE),
     **dict.fromkeys((*STATE_COMMANDS, cache.CacheChange), Role.OPERATE),
     **dict.fromkeys((OfferHandler, FetchMessages, GetDeliveryRules, messages.DeadLetters, messages.Requeue, Operate), Role.OPERATE),
@@ -37,12 +37,25 @@ REQUESTS: Final[dict[type, Role]] = {
 WATCHES: Final[dict[type, Role]] = {WatchMap: Role.READ, WatchOwned: Role.OPERATE}
 QUERIES: Final[dict[str, Role]] = {
     **dict.fromkeys(("get", "items", "keys", "maps", "lock", "task_counts", "age", "progress", "format"), Role.READ),
-    "locks": Role.OPERATE,  # the name of a cache's lock contains its key
-    **dict.fromkeys(("held", "held_many", "lease"), Role.OPERATE),  # they renew leases
+    "locks": Role.OPERATE,  # The name of a cache's lock contains the cache key.
+    **dict.fromkeys(("held", "held_many"), Role.OPERATE),  # These queries renew leases.
     # These return arguments, results, states or error texts.
     **dict.fromkeys(("jobs", "task", "await_task", "shown_task", "tasks", "offered", "peek", "peek_more"), Role.OPERATE),
     **dict.fromkeys(
-        ("stored", "parts", "groups", "actor", "mail", "outcomes", "answers", "journal", "journal_page", "journal_path", "unnumbered"),
+        (
+            "stored",
+            "parts",
+            "groups",
+            "actor",
+            "mail",
+            "outcomes",
+            "answers",
+            "journal",
+            "journal_page",
+            "journal_path",
+            "adopted_journal",
+            "unnumbered",
+        ),
         Role.OPERATE,
     ),
     **dict.fromkeys(("grants", "key", "key_details", "key_page", "orders", "open_letters", "latest_letters", "letter_fates"), Role.OPERATE),
@@ -56,7 +69,8 @@ QUERIES: Final[dict[str, Role]] = {
     "resting_callees": Role.OPERATE,
     **dict.fromkeys(("open_waits", "waits_of_message", "cause_of_wait"), Role.OPERATE),
 }
-COMMANDS: Final = frozenset(op for op, kind in OPS.items() if DECLARED[kind].role is Role.OPERATE)  # only nodes may send the others
+# A client may send these commands. Only nodes may send the others.
+COMMANDS: Final = frozenset(op for op, kind in OPS.items() if DECLARED[kind].role is Role.OPERATE)
 # A reader must know the key. Every change of the cache is a `CacheChange`.
 CACHE_READS: Final[dict[int, Role]] = {cache.GET: Role.READ, cache.QUERY: Role.READ, cache.SCAN: Role.OPERATE}
 PIPELINE_READS: Final[dict[str, Role]] = dict.fromkeys(("TTL", "GET", "HMGET", "HGETALL", "HLEN", "HSTRLEN", "STRLEN", "TYPE"), Role.READ)
@@ -74,7 +88,8 @@ def needed_role(request: object, role: Role) -> Role:
         return QUERIES[request.op]
     if isinstance(request, OpenWatch):
         return WATCHES.get(request.request.__class__, Role.NODE)
-    if isinstance(request, cache.CacheRead) and role < Role.OPERATE:  # the others may use the whole cache, so we save the decoding
+    # Higher roles may use the whole cache, so their requests need no decoding.
+    if isinstance(request, cache.CacheRead) and role < Role.OPERATE:
         return _for_cache(request.data)
     return REQUESTS[request.__class__]
 
@@ -83,7 +98,7 @@ def _for_cache(data: bytes) -> Role:
     try:
         operation, _ = cache.decode_request(data, changes=False)
         pipeline = commands_of(operation) if operation.kind == cache.QUERY else []
-    except (WireError, TypeError):  # a leader of a later version might understand it
+    except (WireError, TypeError):  # A leader of a later version might understand the request, so it needs the higher role.
         return Role.OPERATE
     of_commands = [PIPELINE_READS.get(command.name, Role.OPERATE) for command in pipeline]
     return max([CACHE_READS.get(operation.kind, Role.OPERATE), *of_commands])

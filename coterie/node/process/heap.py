@@ -7,7 +7,7 @@ import os
 import sys
 from typing import Final
 
-_M_ARENA_MAX: Final = -8  # of glibc's `mallopt`
+_M_ARENA_MAX: Final = -8  # This is a parameter of glibc's `mallopt`.
 
 
 def share_one_heap() -> None:
@@ -17,7 +17,7 @@ def share_one_heap() -> None:
     """
     if sys.platform != "linux" or "MALLOC_ARENA_MAX" in os.environ or "arena_max" in os.environ.get("GLIBC_TUNABLES", ""):
         return
-    with contextlib.suppress(ImportError, OSError, AttributeError):  # musl has no `mallopt`
+    with contextlib.suppress(ImportError, OSError, AttributeError):  # Some C libraries, such as musl, have no `mallopt`.
         import ctypes
 
         ctypes.CDLL(None).mallopt(_M_ARENA_MAX, 1)

@@ -27,8 +27,8 @@ from coterie.node.process.serving import ServingSupervisor
 from coterie.transport import logs
 from coterie.transport.connection_limit import raise_file_limit
 
-LOG_PATIENCE: Final = 1.0  # seconds to write the last log records, and then to send them
-MAX_OUTPUT: Final = 1 << 20  # bytes; a larger file of an earlier node is replaced
+LOG_PATIENCE: Final = 1.0  # An ending node has this many seconds to write its last log records, and as long to send them.
+MAX_OUTPUT: Final = 1 << 20  # An earlier node's output file is replaced once it has this many bytes.
 
 
 def main() -> None:
@@ -37,15 +37,17 @@ def main() -> None:
     Writes the outcome of the start to standard output: the error, or None.
     """
     lock = int(sys.argv[1])
-    over: queue.SimpleQueue[bool] = queue.SimpleQueue()  # whether a signal asks for the end. A signal handler may call only its `put`
+    # An item is true if a signal asks for the end. A signal handler may call only the queue's `put`.
+    over: queue.SimpleQueue[bool] = queue.SimpleQueue()
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT):
         signal.signal(number, lambda *_: over.put(True))
     for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
-        signal.signal(number, signal.SIG_IGN)  # asks a service to reload, for example, and may reach all of its processes
-    signal.pthread_sigmask(signal.SIG_SETMASK, ())  # the service may block signals to wait for them
+        signal.signal(number, signal.SIG_IGN)  # Such a signal asks a service to reload, for example, and may reach all of its processes.
+    # The service may have blocked signals to wait for them, and this process inherits that mask.
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
     raise_file_limit()
     share_one_heap()
-    faulthandler.disable()  # so that the node can point it at its `CrashFile`
+    faulthandler.disable()  # The node enables the fault handler again, with its `CrashFile` as the output.
     end = partial(over.put, False)
     output = logging.StreamHandler()
     output.setFormatter(logging.Formatter("%(asctime)s %(levelname)-7s %(name)s: %(message)s"))
@@ -56,7 +58,8 @@ def main() -> None:
         node = development.start_node(config, ServingSupervisor.start)
         server = ServiceServer.start(config, node, config.linger, end)
         forwarder.start(server.actor.forward)
-    except Exception as error:  # noqa: BLE001 - the process that started this one raises it
+    except Exception as error:  # noqa: BLE001
+        # The process that started this one raises the error.
         _report(error)
         return
     _keep_output(Path(config.data_dir, OUTPUT))
@@ -76,14 +79,14 @@ def main() -> None:
     logs.backlog.drain(LOG_PATIENCE)
     forwarder.close()
     drain(LOG_PATIENCE)
-    os._exit(0)  # closes the connections, which tells the other processes that the node has ended
+    os._exit(0)  # Exiting closes the connections, which tells the other processes that the node has ended.
 
 
 def _signalled(over: queue.SimpleQueue[bool]) -> bool:
     """Wait for the next signal. Returns False if the node must end now."""
     while True:
         with contextlib.suppress(queue.Empty):
-            return over.get(timeout=1.0)  # a signal interrupts only short waits reliably
+            return over.get(timeout=1.0)  # The wait is short, because a signal interrupts only short waits reliably.
 
 
 def _keep_output(path: Path) -> None:
@@ -91,14 +94,14 @@ def _keep_output(path: Path) -> None:
 
     The file's earlier content may explain why a previous node crashed.
     """
-    with contextlib.suppress(OSError):  # the disk may be full
+    with contextlib.suppress(OSError):  # The disk may be full.
         small = path.exists() and path.stat().st_size < MAX_OUTPUT
         with path.open("ab" if small else "wb") as file:
             os.dup2(file.fileno(), sys.stderr.fileno())
 
 
 def _report(error: Exception | None) -> None:
-    with contextlib.suppress(BrokenPipeError):  # that process has ended; another one may use the node
+    with contextlib.suppress(BrokenPipeError):  # The starting process may have ended, but another one may still use the node.
         sys.stdout.buffer.write(with_length(encode(error)))
         sys.stdout.flush()
     with Path(os.devnull).open("wb") as nothing:

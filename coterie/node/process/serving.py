@@ -12,7 +12,8 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
-import coterie.node.gocluster  # noqa: F401 - plugs in support for nodes of go-cluster
+# This import plugs in the support for nodes of go-cluster.
+import coterie.node.gocluster  # noqa: F401
 from coterie.actors.config import Config
 from coterie.actors.config.hosts import is_one_host, parse_hosts
 from coterie.actors.errors import BindFailed
@@ -75,7 +76,7 @@ def private_socket(config: Config, node: Any) -> Iterator[str]:
         server = ServiceServer.start(config.replace(data_dir=directory), node)
         yield directory
     finally:
-        if owner == forks.count:  # a fork gets here when it drops its copy
+        if owner == forks.count:  # Only the owner cleans up. A forked child also gets here when it drops its copy.
             if server is not None:
                 server.stop()
             shutil.rmtree(directory, ignore_errors=True)

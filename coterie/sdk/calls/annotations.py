@@ -16,15 +16,13 @@ from types import SimpleNamespace
 from typing import Final
 
 from coterie.actors.errors import InvalidRequest, describe
-from coterie.moved import pickled_as_in_0_10
 from coterie.sdk.calls.signatures import annotation_text, signature_of
 from coterie.sdk.calls.wrappers import innermost
 from coterie.transport.interruptions import raise_if_interrupted
 
-RESULT: Final = "return"  # no parameter can have this name
+RESULT: Final = "return"  # This name stands for the return annotation. No parameter can have it.
 
 
-@pickled_as_in_0_10
 class UnresolvedAnnotation(InvalidRequest):
     """An annotation has no value now. It may have one later."""
 
@@ -35,7 +33,7 @@ class Annotations:
     def __init__(self, function: Callable[..., object], names: Mapping[str, object]) -> None:
         self._function = function
         self._inner = innermost(function)
-        self._names = names  # the variables of the scope that has applied the decorator. Annotations may use them
+        self._names = names  # Annotations may use these variables of the scope that applied the decorator.
         self._imported: dict[str, object] = {}
 
     def resolve(self, name: str, may_import: bool = True) -> object:
@@ -47,7 +45,8 @@ class Annotations:
         Raises:
             UnresolvedAnnotation: The message has the cause and the remedy.
         """
-        signature = signature_of(self._function)  # again, because Python 3.14 evaluates what it can each time
+        # The signature is read again, because Python 3.14 evaluates as many annotations as it can on each read.
+        signature = signature_of(self._function)
         written = signature.return_annotation if name == RESULT else signature.parameters[name].annotation
         if written is Parameter.empty:
             return written
@@ -59,7 +58,7 @@ class Annotations:
                 cause = self._import(error.name or "", module) if may_import else ""
                 if cause is not None:
                     raise UnresolvedAnnotation(f"{error}{cause}; define or import it outside `if TYPE_CHECKING`") from None
-            except Exception as error:  # noqa: BLE001 - an annotation is any expression
+            except Exception as error:  # noqa: BLE001 - An annotation can be any expression.
                 raise_if_interrupted(error)
                 raise UnresolvedAnnotation(f"the annotation `{annotation_text(written)}` raises {describe(error)}; correct it") from None
 
@@ -80,8 +79,8 @@ class Annotations:
             return ""
         scope = {each: module.get(each) for each in ("__name__", "__package__", "__spec__")}
         try:
-            exec(statement, scope)  # a line of the application's own source
-        except Exception as error:  # noqa: BLE001 - the imported module is application code
+            exec(statement, scope)  # The statement comes from the application's own source.
+        except Exception as error:  # noqa: BLE001 - The imported module is application code.
             raise_if_interrupted(error)
             return f", and its import raises {describe(error)}"
         self._imported[name] = scope[name]
@@ -91,7 +90,7 @@ class Annotations:
 def _import_of(name: str, module: str) -> str | None:
     """Return the statements under a module's `if TYPE_CHECKING` that import a name."""
     found = []
-    with contextlib.suppress(KeyError, OSError, TypeError, SyntaxError):  # it has no source
+    with contextlib.suppress(KeyError, OSError, TypeError, SyntaxError):  # The module may have no source.
         blocks = (node for node in ast.walk(ast.parse(inspect.getsource(sys.modules[module]))) if isinstance(node, ast.If))
         for statement in (each for block in blocks if ast.unparse(block.test).endswith("TYPE_CHECKING") for each in block.body):
             if isinstance(statement, (ast.Import, ast.ImportFrom)):

@@ -32,11 +32,11 @@ class TaskOptions(NamedTuple):
     grace: float = 10.0
     ttl: float = 10.0
     queue: str = "default"
-    process: bool = False  # the function runs in a child process
-    shared: bool = False  # it is a plain function without its own `concurrency`, so it shares `task_threads` with the others
-    function: str = ""  # see `Work`, also for `hooks`
+    process: bool = False  # If this is true, the function runs in a child process.
+    shared: bool = False  # This is true for a plain function without its own `concurrency`. Such functions share `task_threads`.
+    function: str = ""  # `function` and `hooks` are registered with the cluster. `Work` documents them.
     hooks: tuple[str, ...] = ()
-    on_loop: bool = False  # its calls wait for an event loop of this process, which other code may block. The runner sets this
+    on_loop: bool = False  # The runner sets this if the task's calls wait for an event loop of this process, which other code may block.
 
     @property
     def pool(self) -> str:
@@ -49,11 +49,11 @@ class Call(NamedTuple):
 
     kind: Literal["job", "task"]
     name: str
-    id: str  # see `Run`, also for `attempt` and `token`
-    due: int  # milliseconds since the epoch
+    id: str  # `Run` documents `id`, `attempt` and `token`.
+    due: int  # The call is due at this time, in milliseconds since the epoch.
     attempt: int
     token: int
-    task: TaskRecord | None = None  # it has the encoded arguments. None for a job, like `options`
+    task: TaskRecord | None = None  # The record holds the encoded arguments. For a job, `task` and `options` are None.
     options: TaskOptions | None = None
 
     def __str__(self) -> str:
@@ -66,8 +66,8 @@ class Ending(NamedTuple):
     outcome: Outcome
     data: bytes = b""
     error: str = ""
-    after: float | None = None  # seconds until the next attempt. None: the task's back-off
-    warned: bool = False  # the function has seen that it should stop, so its return doesn't prove that its work is done
+    after: float | None = None  # The next attempt follows after this many seconds. With None, the task's back-off applies.
+    warned: bool = False  # This is true if the function saw that it should stop. Its return then doesn't prove that its work is done.
 
 
 STOPPED: Final = Ending(Outcome.STOPPED)
@@ -79,15 +79,15 @@ UNCALLED: Final = (Outcome.UNSTARTED, Outcome.UNCALLABLE)
 class LocalPhase(enum.Enum):
     """Where an execution is in its process. A job is never QUEUED or OVERDUE."""
 
-    # The function was not called. It waits for a lease that lasts long enough, or for the log to have its start.
+    # The function is not called yet. The execution waits for a lease that lasts long enough, or for the log to record its start.
     GRANTED = enum.auto()
-    # The function was not called. It waits for a slot, but so briefly that no other process idles for it.
+    # The function is not called yet. The execution waits for a slot, but so briefly that no other process idles meanwhile.
     QUEUED = enum.auto()
     # The function runs, and has a slot.
     RUNNING = enum.auto()
-    # The function runs past its timeout. The ending is decided but not reported, so the cluster holds back its key and its retry.
+    # The function runs past its timeout. The ending is decided but not reported, so the cluster holds back the task's key and retry.
     OVERDUE = enum.auto()
-    # The ending is reported, but Python can't end the thread. It keeps its slot, and its outcome is ignored.
+    # The ending is reported, but Python can't end the thread. The thread keeps its slot, and its outcome is ignored.
     ABANDONED = enum.auto()
     # The ending is reported, and no function runs.
     ENDED = enum.auto()
@@ -100,18 +100,20 @@ _REPORTED: Final = (LocalPhase.ABANDONED, LocalPhase.ENDED)
 class Execution(Item):
     """One run of a job, or one attempt of a task, in this process."""
 
-    call: Call  # set by the source, once the cluster has granted the execution
+    call: Call  # The source sets the call once the cluster has granted the execution.
 
     def __init__(self, source: Source, owned: Owned, ttl: float, now: Callable[[], float], grace: float) -> None:
         super().__init__(owned, ttl, now, Flag())
         self.source = source
         self.phase = LocalPhase.GRANTED
-        self.grace = grace  # seconds that the function has when its process stops
+        self.grace = grace  # The function has this many seconds to finish when its process stops.
         self.grace_until = math.inf
-        self.stopping = LightFuture()  # resolved when the function should end soon
-        self.interrupted = LightFuture()  # resolved when it should end now, so that a coroutine is cancelled. Implies `stopping`
-        self.cut_off = LightFuture()  # resolved when its grace period has ended before the function. Implies `interrupted`
-        self._verdicts: dict[str, Ending | None] = {}  # a dict, because `setdefault` is atomic
+        self.stopping = LightFuture()  # This future resolves when the function should end soon.
+        # This future resolves when the function should end now, which cancels a coroutine. It implies `stopping`.
+        self.interrupted = LightFuture()
+        # This future resolves if the function still runs when its grace period ends. It implies `interrupted`.
+        self.cut_off = LightFuture()
+        self._verdicts: dict[str, Ending | None] = {}  # The verdicts are in a dict, because `setdefault` is atomic across threads.
 
     @property
     def working(self) -> bool:
@@ -143,7 +145,7 @@ class Execution(Item):
         timeout and before it reports. The first question settles the answer for all.
         """
         verdict = self._settle("first", partial(self._overrule, own))
-        if verdict is None and own.outcome in FAILURES:  # a hook may fail after the function has succeeded
+        if verdict is None and own.outcome in FAILURES:  # A hook may fail after the function has succeeded.
             return self._settle("failure", self._excuse)
         return verdict
 
@@ -152,15 +154,15 @@ class Execution(Item):
 
     def _excuse(self) -> Ending | None:
         """Return the ending that replaces a failure at this moment, or None."""
-        return STOPPED if self.stopping.done else None  # it was asked to stop, so the error is not its fault
+        return STOPPED if self.stopping.done else None  # An error after a request to stop is not the function's fault.
 
     def _overrule(self, own: Ending) -> Ending | None:
-        if self.cut_off.done:  # its own grace period decides, and not whether the process happens to wait for another function
+        if self.cut_off.done:  # The function's own grace period decides, even if the process still waits for another function.
             return STOPPED
         if own.outcome in FAILURES:
             return self._excuse()
         has_obeyed = own.warned and (self.interrupted.done or not self.valid)
-        return STOPPED if has_obeyed else None  # it may have left work undone
+        return STOPPED if has_obeyed else None  # A function that obeyed a request to stop may have left work undone.
 
 
 class Source(Protocol):
@@ -200,10 +202,12 @@ class Source(Protocol):
 class RunnerPorts(NamedTuple):
     """The surroundings of a runner, besides those of a holder."""
 
-    wall: Callable[[], float]  # seconds since the epoch
-    random: Callable[[], float]  # from 0 to 1
-    start: Callable[[Execution], object]  # calls the function in another place. `Runner.ended` must follow
-    signalled: Callable[[], bool] = lambda: False  # whether this process's server has begun to stop. `Runner.leave` may follow much later
+    wall: Callable[[], float]  # `wall` returns the seconds since the epoch.
+    random: Callable[[], float]  # `random` returns a number from 0 to 1.
+    # `start` calls the function in another thread, loop or process. A call of `Runner.ended` must follow.
+    start: Callable[[Execution], object]
+    # `signalled` returns whether this process's server has begun to stop. `Runner.leave` may follow much later.
+    signalled: Callable[[], bool] = lambda: False
 
 
 class Runner:
@@ -217,14 +221,14 @@ class Runner:
         self.ports = ports
         self.now = holder_ports.now
         self.holder = Holder(holder_ports)
-        self.sources: list[Source] = []  # each adds itself
-        self.leaving = False  # whether the process is stopping
-        self.crowded_until = -math.inf  # the latest time at which several functions ran. It is infinite while they do
-        self.drained = LightFuture()  # resolved when the process is stopping, and no function is within its grace period
-        self._working = 0  # functions
-        self._open: dict[Execution, None] = {}  # until their ending is reported
-        self._left: LightFuture | None = None  # see `hand_over`
-        self._grace_at = math.inf  # when the next grace period ends
+        self.sources: list[Source] = []  # Each source adds itself to this list.
+        self.leaving = False  # This is true while the process is stopping.
+        self.crowded_until = -math.inf  # This is the latest time at which several functions ran at once. It is infinite while they do.
+        self.drained = LightFuture()  # This future resolves when the process is stopping and no function is within its grace period.
+        self._working = 0  # This many functions are running.
+        self._open: dict[Execution, None] = {}  # An execution stays here until its ending is reported.
+        self._left: LightFuture | None = None  # This is the reply that `hand_over` owes its caller.
+        self._grace_at = math.inf  # The next grace period ends at this time.
 
     @property
     def wake_at(self) -> float:
@@ -278,7 +282,7 @@ class Runner:
 
     def ended(self, execution: Execution, ending: Ending) -> None:
         """Process the end of a function."""
-        if not execution.working:  # its call was refused, and that is reported
+        if not execution.working:  # The call was refused, and the refusal is already reported.
             return
         if ending.outcome not in UNCALLED:
             ending = execution.judge(ending) or ending
@@ -351,7 +355,7 @@ class Runner:
             if not self.drained.done:
                 self.drained.set(True)
             for execution in tuple(self._open) if self._left is not None else ():
-                self.give_up(execution, execution.judge(STOPPED) or STOPPED)  # an earlier timeout stands
+                self.give_up(execution, execution.judge(STOPPED) or STOPPED)  # An earlier timeout remains the ending.
 
     def stop(self) -> None:
         """Tell all functions that their executions are lost."""

@@ -25,28 +25,32 @@ from coterie.actors.host_process import forks
 from coterie.sdk.calls.green_loops import private_loop
 from coterie.sdk.calls.interruptions import Began, LoopEnded
 
-LOOP_CHECK: Final = 1.0  # seconds between checks that a call's event loop still runs; a loop that is stopped this long has ended
-LOOP_POLL: Final = 0.02  # seconds between checks of a stopped event loop
+# A call checks at this interval, in seconds, that its event loop still runs. A loop that stays stopped this long has ended.
+LOOP_CHECK: Final = 1.0
+LOOP_POLL: Final = 0.02  # A stopped event loop is checked at this interval, in seconds.
 
 
 T = TypeVar("T")
 Call = Callable[[], Awaitable[object]]
 
-_OURS: Final = contextvars.ContextVar("coterie_function", default=False)  # inherited by the asyncio tasks that a function creates
-_WITNESS: Final = contextvars.ContextVar["asyncio.Task[None] | None"]("coterie_witness", default=None)  # see `Running`
+# This variable is true inside a function that coterie calls. The asyncio tasks that the function creates inherit it.
+_OURS: Final = contextvars.ContextVar("coterie_function", default=False)
+# This variable holds the witness task of the current call. See `Running`.
+_WITNESS: Final = contextvars.ContextVar["asyncio.Task[None] | None"]("coterie_witness", default=None)
 
 
 class _Wrapped(Coroutine[object, object, T]):
     """Passes each step on to another coroutine."""
 
-    # Methods would add a frame. A signal's handler could raise there, and end the task without the coroutine's cleanup.
+    # These are properties, because a method would add a frame.
+    # A signal handler could raise in that frame, and end the task without the coroutine's cleanup.
     send: Any = property(attrgetter("_inner.send"))
     throw: Any = property(attrgetter("_inner.throw"))
 
     def __init__(self, inner: Coroutine[object, object, T]) -> None:
         self._inner = inner
 
-    def __getattr__(self, name: str) -> object:  # debuggers and anyio read `cr_frame` and the like
+    def __getattr__(self, name: str) -> object:  # Debuggers and anyio read attributes such as `cr_frame`.
         return getattr(self._inner, name)
 
     def __await__(self) -> Generator[object, object, T]:
@@ -89,7 +93,7 @@ class TaskFactory:
     @classmethod
     def install(cls, loop: asyncio.AbstractEventLoop) -> None:
         earlier = loop.get_task_factory()
-        # anyio must recognize asyncio's eager factory.
+        # asyncio's eager factory stays in place, because anyio must recognize it.
         if not isinstance(earlier, cls) and getattr(earlier, "__module__", "") != "asyncio.tasks":
             loop.set_task_factory(cls(earlier))
 
@@ -103,8 +107,8 @@ class Running:
 
     def __init__(self, loop: asyncio.AbstractEventLoop, borrowed: bool, call: Call, began: Began) -> None:
         self.loop = loop
-        self.ended = Future[object]()  # it stays open if the loop ends first, until somebody calls `abandon`
-        self._borrowed = borrowed  # the loop belongs to the application, which may end it
+        self.ended = Future[object]()  # If the loop ends before the call, this future stays unresolved until `abandon` is called.
+        self._borrowed = borrowed  # A borrowed loop belongs to the application, which may end it.
         self._task: asyncio.Task[None] | None = None
         self._witness: asyncio.Task[None] | None = None
         self._beginning = loop.call_soon_threadsafe(self._begin, call, began)
@@ -114,22 +118,23 @@ class Running:
         task = self._task = self.loop.create_task(_begun(self._await(call)))
         task.add_done_callback(self._cancelled)
         if self._borrowed:
-            self._witness = asyncio.Task(_begun(_outlast(task)), loop=self.loop)  # past the factory, which may trace each task
+            # The witness bypasses the task factory, which may trace each task.
+            self._witness = asyncio.Task(_begun(_outlast(task)), loop=self.loop)
             self._witness._log_destroy_pending = False  # type: ignore[attr-defined]
         began(partial(self.loop.call_soon_threadsafe, task.cancel))
 
     async def _await(self, call: Call) -> None:
-        await _pause()  # see `_begun`
-        if self.ended.done():  # it was abandoned, and the application runs the loop again
+        await _pause()  # `_begun` requires this first line.
+        if self.ended.done():  # The call was abandoned, and the application now runs the loop again.
             return
         _OURS.set(True)
         _WITNESS.set(self._witness)
-        with contextlib.suppress(InvalidStateError):  # it was abandoned
+        with contextlib.suppress(InvalidStateError):  # The call may have been abandoned meanwhile.
             try:
                 result = await call()
             except (asyncio.CancelledError, GeneratorExit):
                 raise
-            except BaseException as error:  # noqa: BLE001 - asyncio would raise a SystemExit out of the loop, and end the server
+            except BaseException as error:  # noqa: BLE001 - asyncio would raise a SystemExit out of the loop, and end the server.
                 self.ended.set_exception(LoopEnded() if _all_cancelled(self._task, self._witness) else error)
             else:
                 if _all_cancelled(self._task, self._witness):
@@ -138,7 +143,7 @@ class Running:
                     self.ended.set_result(result)
 
     def _cancelled(self, task: asyncio.Future[None]) -> None:
-        with contextlib.suppress(InvalidStateError):  # it has ended by itself
+        with contextlib.suppress(InvalidStateError):  # The call may already have its result.
             if _all_cancelled(self._task, self._witness):
                 self.ended.set_exception(LoopEnded())
             elif task.cancelled():
@@ -148,10 +153,11 @@ class Running:
 
     def abandon(self) -> None:
         """Fail the call, because its event loop has ended."""
-        self._beginning.cancel()  # the application may run the loop again, after the next call has begun
+        self._beginning.cancel()  # The application may run the loop again, after the next call has begun.
         if self._task is not None:
-            self._task._log_destroy_pending = False  # type: ignore[attr-defined]  # the call is repeated, so this is no error
-            with contextlib.suppress(RuntimeError):  # the loop is closed
+            # The call is repeated, so asyncio need not report the pending task as an error.
+            self._task._log_destroy_pending = False  # type: ignore[attr-defined]
+            with contextlib.suppress(RuntimeError):  # The loop may be closed.
                 self.loop.call_soon_threadsafe(self._task.cancel)
         with contextlib.suppress(InvalidStateError):
             self.ended.set_exception(LoopEnded())
@@ -163,7 +169,7 @@ def _begun(coroutine: Coroutine[object, object, None]) -> Coroutine[object, obje
     A loop may end before the first step of a task, and Python warns about a coroutine that has never begun.
     """
     coroutine.send(None)
-    return _Wrapped(coroutine)  # a task factory can't await a bare one that has begun
+    return _Wrapped(coroutine)  # A task factory can't await a bare coroutine that has already begun.
 
 
 @types.coroutine
@@ -179,7 +185,7 @@ def _discard(awaitable: Awaitable[object]) -> None:
 
 
 async def _outlast(task: asyncio.Task[None]) -> None:
-    await _pause()  # see `_begun`
+    await _pause()  # `_begun` requires this first line.
     if not task.done():
         await asyncio.wait((task,))
 
@@ -192,7 +198,7 @@ class CoroutineRunner:
     """Runs coroutines on the application's event loop, or else on one in a thread."""
 
     def __init__(self) -> None:
-        self._given: asyncio.AbstractEventLoop | None = None  # the application's loop
+        self._given: asyncio.AbstractEventLoop | None = None  # This is the application's loop, if it has provided one.
         self._own: asyncio.AbstractEventLoop | None = None
         self._process = 0
         self._end_own: Callable[[], object] = lambda: None
@@ -236,7 +242,7 @@ class CoroutineRunner:
         """Wait until `around(awaitable)` has finished, and return its result."""
         try:
             running = self.start(partial(around, awaitable), began)
-        except Exception:  # the loop has just closed, or the system refused a thread for a new one
+        except Exception:  # The loop has just closed, or the system refused a thread for a new one.
             _discard(awaitable)
             raise
         while not running.ended.done():
@@ -245,13 +251,13 @@ class CoroutineRunner:
             if not running.ended.done() and has_ended(running.loop):
                 running.abandon()
         _discard(awaitable)
-        if (error := running.ended.exception()) is not None:  # `result` overlooks an exception that counts as false
+        if (error := running.ended.exception()) is not None:  # `Future.result` would overlook an exception whose truth value is false.
             raise error
         return cast(T, running.ended.result())
 
     def _current(self) -> asyncio.AbstractEventLoop:
         with _starting():
-            if self._process != os.getpid():  # the threads of the event loops don't survive a fork
+            if self._process != os.getpid():  # The threads of the event loops don't survive a fork.
                 self._given, self._own, self._process = None, None, os.getpid()
             if self._given is not None and (self._given.is_running() or (self._own is None and not has_ended(self._given))):
                 return self._given
@@ -278,14 +284,14 @@ def has_ended(loop: asyncio.AbstractEventLoop) -> bool:
 
 def _run(loop: asyncio.AbstractEventLoop, unused: threading.Event) -> None:
     with contextlib.closing(loop), private_loop():
-        while not unused.is_set():  # if a function stops the loop, or its callback exits, the other functions go on
+        while not unused.is_set():  # The loop restarts if a function stops it or a callback exits, so that the other functions continue.
             with contextlib.suppress(SystemExit, KeyboardInterrupt):
                 loop.run_forever()
 
 
 def _end(loop: asyncio.AbstractEventLoop, unused: threading.Event) -> None:
     unused.set()
-    with contextlib.suppress(RuntimeError):  # it is closed
+    with contextlib.suppress(RuntimeError):  # The loop may be closed.
         loop.call_soon_threadsafe(loop.stop)
 
 

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from coterie.actors.host_process import green
 
-_TASK_IS_PER_THREAD: Final = sys.version_info >= (3, 14)  # earlier versions keep the current task for each loop
+_TASK_IS_PER_THREAD: Final = sys.version_info >= (3, 14)  # Before 3.14, Python keeps the current task for each loop.
 
 
 class _Tracer:
@@ -23,11 +23,12 @@ class _Tracer:
 
     def __init__(self, earlier: Callable[[str, tuple[object, object]], object] | None) -> None:
         self.earlier = earlier
-        self.owner: object = green.current()  # None once its loop has ended
-        self._is_inside = False  # whether the owner or one of its children runs
-        # While they wait, this is their loop. While one runs, this is the loop that all other greenlets see.
+        self.owner: object = green.current()  # The owner is the greenlet that runs the loop. It becomes None once the loop has ended.
+        self._is_inside = False  # This is true while the owner or one of its children runs.
+        # While the owner and its children wait, this is their loop. While one of them runs, this is the loop that all other greenlets see.
         self._hidden: asyncio.AbstractEventLoop | None = None
-        self._hidden_task: asyncio.Task[object] | None = None  # the task of that loop, if it has blocked in the middle of a step
+        # This is the hidden loop's current task, if that task blocked in the middle of a step.
+        self._hidden_task: asyncio.Task[object] | None = None
 
     def __call__(self, event: str, greenlets: tuple[object, object]) -> None:
         if self._owns(greenlets[1]) != self._is_inside:
@@ -43,7 +44,7 @@ class _Tracer:
 
     def swap(self) -> None:
         self._is_inside = not self._is_inside
-        running = asyncio._get_running_loop()  # asyncio exports these functions for those who run loops
+        running = asyncio._get_running_loop()  # asyncio exports these functions for code that implements event loops.
         task = None
         if _TASK_IS_PER_THREAD and running is not None and (task := asyncio.current_task(running)) is not None:
             asyncio._leave_task(running, task)
@@ -69,5 +70,5 @@ def private_loop() -> Iterator[None]:
     finally:
         tracer.swap()
         tracer.owner = None
-        if greenlet.gettrace() is tracer:  # otherwise a later tracer calls this one
+        if greenlet.gettrace() is tracer:  # Otherwise a tracer that was installed later still calls this tracer.
             greenlet.settrace(tracer.earlier)

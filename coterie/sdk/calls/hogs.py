@@ -18,13 +18,13 @@ from typing import Final
 from coterie.actors.host_process import forks
 from coterie.transport.logs import Log
 
-PAUSE: Final = 0.05  # seconds between two measurements
-WINDOW: Final = 3.0  # seconds of measurements that are judged together
-SLOW: Final = 0.004  # seconds; Python lets a thread keep the interpreter for 5 ms
-LONG: Final = 1.0  # seconds; a single wait this long counts, too
-SHARE: Final = 0.5  # of this process's processor time, that tasks must have used. Otherwise the requests are the cause
-QUIET: Final = 3600.0  # seconds without measurements after a warning
-# Modules that only a server imports. An application may import the packages of uvicorn and daphne without running them.
+PAUSE: Final = 0.05  # This many seconds pass between two measurements.
+WINDOW: Final = 3.0  # The measurements of this many seconds are judged together.
+SLOW: Final = 0.004  # A median wait of this many seconds is too slow. Python lets a thread keep the interpreter for 5 ms.
+LONG: Final = 1.0  # A single wait of this many seconds is too slow as well.
+SHARE: Final = 0.5  # Tasks must have used more than this share of the process's processor time. Otherwise the requests cause the waits.
+QUIET: Final = 3600.0  # After a warning, measuring pauses for this many seconds.
+# Only a running server imports these modules. An application may import the packages of uvicorn and daphne without running them.
 SERVERS: Final = (
     "gunicorn.workers.base",
     "uwsgi",
@@ -43,8 +43,9 @@ class HogWatch:
 
     def __init__(self, node: str) -> None:
         self._node, self._log = node, Log(f"coterie.{node}.tasks", node, "tasks")
-        self._running: dict[int, tuple[str, int | None, float]] = {}  # by thread: the task, its clock, and the time counted so far
-        self._used = defaultdict[str, float](float)  # processor time in this window, by task
+        # This maps each thread to its task's name, its processor clock, and the processor time counted so far.
+        self._running: dict[int, tuple[str, int | None, float]] = {}
+        self._used = defaultdict[str, float](float)  # This maps each task to its seconds of processor time in the current window.
         self._lock = threading.Lock()
         self._measuring, self._quiet_until = False, 0.0
 
@@ -59,7 +60,7 @@ class HogWatch:
             self._running[me] = name, clock, time.thread_time()
             idle, self._measuring = not self._measuring, True
         if idle:
-            with contextlib.suppress(RuntimeError):  # the task matters more than a thread to watch it
+            with contextlib.suppress(RuntimeError):  # The task runs even if the system refuses a thread to watch it.
                 forks.own_thread(f"{self._node}/hogs", self._measure).start()
         try:
             yield
@@ -124,5 +125,5 @@ def _clock_of_thread() -> int | None:
 
     Without one, a task's time counts when it ends.
     """
-    # Linux derives it from the id of the thread. `time.pthread_getcpuclockid` would crash on the id of a greenlet.
+    # Linux derives the clock from the id of the thread. `time.pthread_getcpuclockid` would crash on the id of a greenlet.
     return (~threading.get_native_id() << 3) | 6 if sys.platform == "linux" else None

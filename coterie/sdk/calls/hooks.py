@@ -13,7 +13,6 @@ import attrs
 
 from coterie.actors.errors import HookFailed, InvalidRequest, PayloadTooLarge, RejectRecord, Retry, UndecodablePayload, describe
 from coterie.actors.runtime.arguments import plain
-from coterie.moved import pickled_as_in_0_10
 from coterie.sdk.calls import notes, wrappers
 from coterie.sdk.calls.origins import Origin
 from coterie.sdk.calls.run import Run
@@ -26,7 +25,6 @@ Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 BeforeEnqueue = Callable[[dict[str, str]], object]
 
 
-@pickled_as_in_0_10
 @attrs.frozen
 class TaskFailure:
     """A task that has failed for good. An `on_task_failed` hook gets it.
@@ -69,7 +67,7 @@ class FailureCodec:
     """The codec of the task that the state enqueues for `on_task_failed`."""
 
     def __init__(self, find: Callable[[str], Callable[[bytes], Arguments] | None]) -> None:
-        self._find = find  # returns the function that decodes the arguments of a task's name
+        self._find = find  # Given a task's name, `find` returns the function that decodes the task's arguments.
 
     def decode(self, data: bytes) -> Arguments:
         task = cast(TaskRecord, decode_task(data))
@@ -92,7 +90,7 @@ class Integration(Protocol):
     """A library's hooks, for the tasks and jobs of all cluster objects."""
 
     def headers(self) -> Mapping[str, str]:
-        """Return headers for a new task. They must be `format5.is_optional`."""
+        """Return headers for a new task."""
 
     def around(self, run: Run, kind: str) -> AbstractContextManager[object]:
         """Return the context of a call. `kind` is "task" or "job"."""
@@ -105,11 +103,11 @@ class Hooks:
     """The hooks of one cluster object."""
 
     def __init__(self) -> None:
-        self.before_enqueue: list[BeforeEnqueue] = []  # in the order of their registration, like the next
+        self.before_enqueue: list[BeforeEnqueue] = []  # The lists of hooks are in the order of registration.
         self.around_task: list[Callable[[Run], object]] = []
         self.around_actor: list[Callable[..., object]] = []
-        self.origins: dict[int, Origin] = {}  # of those, by their id
-        self.on_task_failed: dict[str, Callable[[TaskFailure], object]] = {}  # by the name of the task that calls each
+        self.origins: dict[int, Origin] = {}  # This maps the `id` of a hook to the place that registered it.
+        self.on_task_failed: dict[str, Callable[[TaskFailure], object]] = {}  # The key is the name of the task that calls the hook.
 
     @property
     def functions(self) -> list[Callable[..., object]]:
@@ -195,10 +193,10 @@ def around(hook: Callable[[R], object], run: R, kind: str = "around_task") -> It
     except Exception as error:
         raise_if_interrupted(error)
         if kind == "around_actor" and inner is not None and not isinstance(inner, Exception):
-            raise inner from error  # a call that has lost its turn must not count as a failure of its message
+            raise inner from error  # A call that has lost its turn must not count as a failure of its message.
         if error is inner or isinstance(error, (Retry, RejectRecord)):
             raise
         cause = f", while it handled {describe(inner)}" if inner is not None else ""
         raise HookFailed(f"the {kind} hook {name_of(hook)} raised {describe(error)}{cause}") from error
-    if inner is not None:  # a call succeeds only if it did its work
+    if inner is not None:  # A hook can't hide the exception, because a call succeeds only if it did its work.
         raise inner

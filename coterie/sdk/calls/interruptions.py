@@ -2,12 +2,10 @@
 
 from collections.abc import Callable
 
-from coterie.moved import pickled_as_in_0_10
+# A `Began` receives a function that cancels an awaitable. Any thread may call that function.
+Began = Callable[[Callable[[], object]], object]
 
-Began = Callable[[Callable[[], object]], object]  # receives a function that cancels an awaitable, which any thread may call
 
-
-@pickled_as_in_0_10
 class LoopEnded(RuntimeError):
     """The fault is not the function's, so its attempt is free."""
 

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 @functools.cache
 def _tracing() -> ModuleType:
-    with IMPORTING:  # not at the top, because creating a cluster must not load it
+    with IMPORTING:  # The import is not at the top, because creating a cluster must not load OpenTelemetry.
         from opentelemetry import context
 
     return context
@@ -34,7 +34,7 @@ class EventLoop:
 
     def __init__(self) -> None:
         self._runner: CoroutineRunner | None = None
-        self._open = threading.Event()  # calls wait until it is set
+        self._open = threading.Event()  # Calls wait until this event is set.
         self._open.set()
 
     @contextlib.contextmanager
@@ -52,12 +52,12 @@ class EventLoop:
             self._runner.end_thread()
 
     def wait_until_open(self) -> None:
-        if not self._open.is_set():  # `wait` takes a lock, which a fork at that moment would leave locked in the child
+        if not self._open.is_set():  # `wait` takes a lock, which a fork at that moment would leave locked in the child.
             self._open.wait()
 
     def use_running(self) -> None:
         """Use the event loop of the caller from now on, if there is one."""
-        if "asyncio" in sys.modules:  # otherwise there is none
+        if "asyncio" in sys.modules:  # Without asyncio, the caller can't have an event loop.
             self.coroutines().use_running()
 
     def call(self, function: Callable[..., object], *args: object, began: Began = lambda cancel: None, kind: str = "") -> object:
@@ -68,19 +68,20 @@ class EventLoop:
         """
         tracing = _tracing()
         self.wait_until_open()
-        context = contextvars.Context()  # a copy would share what libraries change in place, such as Sentry's user
+        # A copy of the caller's context would share objects that libraries change in place, such as Sentry's user.
+        context = contextvars.Context()
         if current := tracing.get_current():
             context.run(tracing.attach, current)
         context.run(told.current.set, told.current.get())
         return context.run(self._call, function, args, began, kind)
 
     def _call(self, function: Callable[..., object], args: tuple[object, ...], began: Began, kind: str) -> object:
-        with FreshConnections():  # inside the context, which has Django's caches
+        with FreshConnections():  # The connections are checked inside the new context, which holds Django's caches.
             return self.resolve(function(*args), began, kind)
 
     def resolve(self, result: object, began: Began, kind: str) -> object:
         """Return the result of a call. Wait for an awaitable, even if it is cancelled."""
-        if result is None:  # the usual case, for which `isawaitable` is slow
+        if result is None:  # None is the usual result, and `isawaitable` is slow for it.
             return None
         return self.coroutines().run(result, began, functools.partial(like_a_request, kind=kind)) if inspect.isawaitable(result) else result
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 if TYPE_CHECKING:
     from coterie.state.tasks.commands import TaskRecord
 
-MAX_TRACEBACK: Final = 16 << 10  # bytes of JSON
+MAX_TRACEBACK: Final = 16 << 10  # A stored traceback has at most this many bytes as JSON.
 
 
 class Raised(NamedTuple):
@@ -37,7 +37,7 @@ def raised_by(task: TaskRecord) -> Raised:
     try:
         notes = json.loads(task.result)
         latest = notes["attempts"][-1]
-        if notes["seen"] == task.attempt:  # an attempt that is killed leaves the notes of the one before
+        if notes["seen"] == task.attempt:  # A killed attempt writes no notes, so the notes may belong to an earlier attempt.
             return Raised(latest["exception"], latest["traceback"])
     except (ValueError, LookupError, TypeError):
         pass
@@ -45,16 +45,17 @@ def raised_by(task: TaskRecord) -> Raised:
 
 
 def to_json(value: object) -> bytes:
-    # Not msgspec's JSON, which lacks NaN and lone surrogates.
+    # msgspec's JSON is not used here, because it supports neither NaN nor lone surrogates.
     return json.dumps(value, separators=(",", ":"), ensure_ascii=False).encode(errors="surrogatepass")
 
 
 def end_of(text: str, limit: int) -> str:
     """Return the end of a traceback, which has at most `limit` bytes as JSON."""
-    text = text.encode(errors="backslashreplace").decode()  # a hook may put it into a mail or a database
+    # Lone surrogates are escaped, because a hook may put the text into an email or a database.
+    text = text.encode(errors="backslashreplace").decode()
     if len(to_json(text)) <= limit:
         return text
     text = text[-limit:]
     while (excess := len(to_json(f"…{text}")) - limit) > 0:
-        text = text[max(1, excess // 6) :]  # a character has up to six bytes
+        text = text[max(1, excess // 6) :]  # A character takes up to six bytes in JSON.
     return f"…{text}"

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from coterie.sdk.link.child_role import Identity
 
 MAIN: Final = "__main__"
-MAIN_IN_CHILD: Final = "__mp_main__"  # as in `multiprocessing`, which programs know
+MAIN_IN_CHILD: Final = "__mp_main__"  # `multiprocessing` uses the same name, so programs already expect it.
 GUARD: Final = '`if __name__ == "__main__":`'
 
 
@@ -25,11 +25,11 @@ _created: Final[collections.Counter[tuple[str, str, int]]] = collections.Counter
 class Origin(NamedTuple):
     """The call that has created or registered something."""
 
-    file: str = ""  # this and `line` are the place of the call in the application
+    file: str = ""  # `file` and `line` locate the call in the application.
     line: int = 0
-    module: str = ""  # the module that was being imported or run
-    statement: int = 0  # the line that was running at the top level of this module
-    direct: bool = False  # whether the call is at the top level itself
+    module: str = ""  # This module was being imported or run during the call.
+    statement: int = 0  # This line was running at the top level of `module`.
+    direct: bool = False  # This is true if the call itself is at the top level of `module`.
 
     @classmethod
     def here(cls) -> Origin:
@@ -58,10 +58,11 @@ class Origins:
 
     def __init__(self) -> None:
         self.own = own = Origin.here()
-        place = real_name(own.module), Path(own.file).name, own.line  # a child may spell the directory in another way
+        # Only the file's name counts, because a child may spell the directory differently.
+        place = real_name(own.module), Path(own.file).name, own.line
         _created[place] += 1
-        self.identity: Identity = (*place, _created[place])  # a child's copy of the object has the same
-        self._functions: dict[int, tuple[object, Origin]] = {}  # by id, because a callable may have no hash
+        self.identity: Identity = (*place, _created[place])  # A child's copy of the cluster object has the same identity.
+        self._functions: dict[int, tuple[object, Origin]] = {}  # The key is the function's `id`, because a callable may be unhashable.
 
     def note(self, function: object) -> None:
         """Remember where the application registers a function."""
@@ -118,7 +119,7 @@ def find(module: str, name: str) -> object:
     found: object = sys.modules.get(module)
     for part in name.split("."):
         found = getattr(found, part, None)
-    return getattr(found, "defined", found)  # a `Task` has replaced its function
+    return getattr(found, "defined", found)  # The name may refer to a `Task`, which keeps its function in `defined`.
 
 
 def name_problem(function: object) -> str:

@@ -23,10 +23,10 @@ from coterie.sdk.calls.run import Run
 if TYPE_CHECKING:
     from coterie.sdk.calls.coroutines import Running
 
-IDLE_TIME: Final = 5.0  # seconds after which a thread without work ends, and so closes its database connections
-LONG_WAIT: Final = 0.02  # seconds for which a call waits before idle threads wake together, and not one after the other
+IDLE_TIME: Final = 5.0  # A thread ends after this many seconds without work, which closes its database connections.
+LONG_WAIT: Final = 0.02  # Once a call has waited this many seconds, idle threads wake together instead of one after the other.
 
-Ended = Callable[[Ending], object]  # any thread may call it
+Ended = Callable[[Ending], object]  # Any thread may call an `Ended` callback.
 
 
 class Performer(Protocol):
@@ -57,7 +57,7 @@ class OwnThreads:
         """Do nothing, because no thread is idle."""
 
 
-_Bell = queue.SimpleQueue[None]  # an idle thread waits on its own
+_Bell = queue.SimpleQueue[None]  # Each idle thread waits on its own bell.
 
 
 class ThreadPool:
@@ -71,8 +71,9 @@ class ThreadPool:
     def __init__(self, name: str, loop: EventLoop, watch: HogWatch | None = None) -> None:
         self._name, self._loop, self._watch = name, loop, watch
         self._lock = threading.Lock()
-        self._calls: deque[tuple[Performer, Ended, float]] = deque()  # with the time of its arrival
-        self._coming: set[_Bell] = set()  # the threads that are about to look at `_calls`. While a call waits, there is one
+        self._calls: deque[tuple[Performer, Ended, float]] = deque()  # Each waiting call is stored with the monotonic time of its arrival.
+        # These threads are about to check `_calls`. While a call waits, there is at least one such thread.
+        self._coming: set[_Bell] = set()
         self._idle: list[_Bell] = []
         self._closed = False
         self._forks = forks.count
@@ -93,7 +94,7 @@ class ThreadPool:
                 self._coming.add(bell := green.new_queue())
             try:
                 forks.own_thread(self._name, partial(self._serve, bell)).start()
-            except Exception as error:  # noqa: BLE001 - the system refused to create a thread
+            except Exception as error:  # noqa: BLE001 - The system refused to create a thread.
                 with self._lock:
                     self._coming.remove(bell)
                     refused = self._calls.popleft() if self._calls and not self._coming else None
@@ -110,7 +111,7 @@ class ThreadPool:
         try:
             while self._perform_next(bell) or self._sleep(bell):
                 pass
-        finally:  # an earlier call may end this thread too, for example with a `gevent.Timeout` that it has not cancelled
+        finally:  # An earlier call may end this thread, for example with a `gevent.Timeout` that the call did not cancel.
             if self._forks == forks.count:
                 self._leave(bell)
 
@@ -131,20 +132,21 @@ class ThreadPool:
                 self._idle.append(bell)
                 return False
             invocation, ended, since = self._calls.popleft()
-            if time.monotonic() > since + LONG_WAIT:  # beside a thread that computes, each wake-up waits 5 ms for the interpreter
+            if time.monotonic() > since + LONG_WAIT:  # While another thread computes, each wake-up waits 5 ms for the interpreter.
                 while self._idle and len(self._coming) < len(self._calls):
                     self._wake_idle()
         try:
             self._wake_one()
-        except BaseException:  # this thread is ended while it starts another (see `_serve`), so it hands the call back
+        except BaseException:  # This thread is being ended while it starts another (see `_serve`), so it puts the call back.
             self._calls.appendleft((invocation, ended, since))
             raise
         forks.end_if_inherited()
         with self._watch.running(invocation.run.name) if self._watch is not None else contextlib.nullcontext():
             ending = invocation.perform(self._loop)
-        # First, so that the task that follows this ending needs no new thread. Without the lock, since the function may have forked.
+        # The thread announces itself before it reports the ending, so that the next task needs no new thread.
+        # It takes no lock, because the function may have forked.
         self._coming.add(bell)
-        ended(ending)  # raises in a forked child, which so takes none of its parent's calls
+        ended(ending)  # In a forked child, `ended` raises, so the child takes none of its parent's calls.
         return True
 
     def _sleep(self, bell: _Bell) -> bool:
@@ -181,7 +183,7 @@ class OnEventLoop:
         self._calls.put((execution, invocation, ended))
 
     def _serve(self) -> None:
-        self._loop.coroutines()  # imports the module
+        self._loop.coroutines()  # This call imports the module that the next line needs.
         from coterie.sdk.calls.coroutines import LOOP_CHECK, has_ended
 
         check_at = 0.0
@@ -189,7 +191,7 @@ class OnEventLoop:
             try:
                 if (call := green.take(self._calls, LOOP_CHECK if self._running else None)) is None:
                     return
-                contextvars.Context().run(self._begin, *call)  # no call sees the variables of an earlier one
+                contextvars.Context().run(self._begin, *call)  # With a new context, no call sees the variables of an earlier call.
             except queue.Empty:
                 pass
             if time.monotonic() >= check_at:
@@ -207,7 +209,7 @@ class OnEventLoop:
         try:
             self._loop.wait_until_open()
             running = self._loop.coroutines().start(partial(self._perform, execution, invocation), invocation.run._began_async)
-        except Exception as error:  # noqa: BLE001 - the loop has just closed, or the system refused a thread for a new one
+        except Exception as error:  # noqa: BLE001 - The loop has just closed, or the system refused a thread for a new one.
             ended(invocation.not_started(error))
         else:
             self._running.add(running)
@@ -217,7 +219,7 @@ class OnEventLoop:
         self._running.discard(running)
         try:
             ending = future.result()
-        except BaseException as error:  # noqa: BLE001 - it was cancelled before its first step, or its loop has ended
+        except BaseException as error:  # noqa: BLE001 - The call was cancelled before its first step, or its loop has ended.
             ending = invocation.failed(error)
         ended(ending)
 

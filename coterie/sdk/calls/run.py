@@ -16,14 +16,14 @@ from coterie.actors.errors import InvalidRequest, RunLost
 from coterie.actors.runtime import clock
 from coterie.sdk.calls import signals
 from coterie.sdk.holder import Flag, Item, LostFlag
-from coterie.state import standing
+from coterie.state import work_origin
 from coterie.state.tasks.commands import MAX_SHORT, Progress
 
 if TYPE_CHECKING:
     from coterie.sdk.calls.core import Call, Ending
 
-TIMEOUT_MARGIN: Final = 0.1  # seconds before its timeout at which a failure stops waiting for a signal
-MAX_WANTED: Final = 100  # tasks to which a function offers its slot while it waits
+TIMEOUT_MARGIN: Final = 0.1  # A failed function stops waiting for a signal this many seconds before its timeout.
+MAX_WANTED: Final = 100  # A waiting function offers its slot to at most this many tasks.
 
 
 class _Stopping(Flag):
@@ -68,17 +68,21 @@ class Run:
         self.name = ""
         self.headers: Mapping[str, str] = MappingProxyType({})
         self._item = item
-        self._call: Call | None = None  # None in a plain call of a task
+        self._call: Call | None = None  # This is None when the application calls a task directly, like a plain function.
         self._on_progress: Callable[[Progress], object] = lambda progress: None
-        self._on_wait: Callable[[str], object] | None = None  # gets the name of a task when a wait for it begins, and "" when it ends
-        self._wanted: deque[str] = deque(maxlen=MAX_WANTED)  # the ids of the latest tasks that it has enqueued or waited for
-        self._polled: dict[str, bool] = {}  # {id of an unfinished task that it has looked at: whether that counts as a wait}
-        self._judge: Callable[[bool, bool], Ending | None] | None = None  # see `_conclude`
-        self._asked: set[bool] = set()  # the values of `raised` that it has judged
-        self._overruled: Ending | None = None  # its answer
-        self._usage: object = None  # see `signals.subprocess_usage`. None: a failure waits for no signal
+        # This callback gets the name of a task when a wait for that task begins, and "" when the wait ends.
+        self._on_wait: Callable[[str], object] | None = None
+        # These are the ids of the latest tasks that the function has enqueued or waited for.
+        self._wanted: deque[str] = deque(maxlen=MAX_WANTED)
+        # This maps the id of each unfinished task that the function has polled to whether the polling counts as a wait.
+        self._polled: dict[str, bool] = {}
+        # `_conclude` asks this function whether another ending overrules the outcome.
+        self._judge: Callable[[bool, bool], Ending | None] | None = None
+        self._asked: set[bool] = set()  # `_judge` has already been asked with these values of `raised`.
+        self._overruled: Ending | None = None  # This is the ending with which `_judge` has overruled the outcome, if any.
+        self._usage: object = None  # This holds a result of `signals.subprocess_usage`. With None, a failure waits for no signal.
         self._cancelled = False
-        self._cancel_function: Callable[[], object] | None = None  # of an `async` function
+        self._cancel_function: Callable[[], object] | None = None  # This callback cancels the function, if the function is `async`.
 
     def __repr__(self) -> str:
         return f"<run {self.id}, attempt {self.attempt}>"
@@ -126,7 +130,7 @@ class Run:
             if raised and (pause := self._take_pause()):
                 time.sleep(pause)
             if self._item.owned.kind == "task" and clock.now() < self._item.limit:
-                self._lost.verify()  # after a pause of the process, the runner may not know yet that the lease has ended
+                self._lost.verify()  # After a pause of the process, the runner may not know yet that the lease has ended.
             self._overruled = judge(raised, warned)
             self._asked.add(raised)
         return self._overruled is None
@@ -134,7 +138,8 @@ class Run:
     def _take_pause(self) -> float:
         """Return the seconds for which a failure waits, since a stop may have caused it."""
         usage, self._usage = self._usage, None
-        if usage is None or Flag.is_set(self._stopping) or not signals.subprocess_has_ended(usage):  # this look is no warning
+        # `Flag.is_set` reads the flag without recording that the function has seen it.
+        if usage is None or Flag.is_set(self._stopping) or not signals.subprocess_has_ended(usage):
             return 0.0
         return max(0.0, min(signals.SIGNAL_PATIENCE, self._item.limit - clock.now() - TIMEOUT_MARGIN))
 
@@ -147,7 +152,7 @@ class Run:
         self.stopping.set()
         self._cancelled = True
         if self._cancel_function is not None:
-            with contextlib.suppress(RuntimeError):  # the application has closed its event loop
+            with contextlib.suppress(RuntimeError):  # The application may have closed its event loop.
                 self._cancel_function()
 
 
@@ -165,7 +170,7 @@ def _in_task() -> bool:
     return run is not None and run._call is not None and run._call.task is not None
 
 
-standing.IN_TASK.append(_in_task)
+work_origin.IN_TASK.append(_in_task)
 
 
 def current_run() -> Run:

@@ -18,7 +18,7 @@ from coterie.sdk.link import Link
 from coterie.transport.logs import Log
 
 LOG: Final = Log("coterie.functions")
-EVERY: Final = 0.5  # seconds between two reads of the status
+EVERY: Final = 0.5  # This many seconds pass between two reads of the status.
 MAX_NAMED: Final = 3
 
 Kind = Literal["actor", "function", "task", "job"]
@@ -28,11 +28,12 @@ def is_shell() -> bool:
     """Return whether this process has a prompt, or is about to show one."""
     if hasattr(sys, "ps1") or sys.flags.interactive:
         return True
-    if "django.core.management" in sys.modules and sys.argv[1:2] in (["shell"], ["shell_plus"]):  # it imports the project first
+    # Django's shell imports the project before it shows a prompt.
+    if "django.core.management" in sys.modules and sys.argv[1:2] in (["shell"], ["shell_plus"]):
         return True
-    if "flask.cli" in sys.modules and sys.argv[-1:] == ["shell"]:  # so does this one
+    if "flask.cli" in sys.modules and sys.argv[-1:] == ["shell"]:  # Flask's shell also imports the application first.
         return True
-    get_ipython = getattr(sys.modules.get("IPython"), "get_ipython", None)  # also Jupyter's kernel
+    get_ipython = getattr(sys.modules.get("IPython"), "get_ipython", None)  # This check finds Jupyter's kernel too.
     return get_ipython is not None and get_ipython() is not None
 
 
@@ -54,7 +55,7 @@ class ShellWatch:
         before: set[str] = set()
         while not link.ended.done:
             shared = self._shared(link)
-            if lasting := sorted(shared & before):  # a process that has just ended may still count
+            if lasting := sorted(shared & before):  # Two reads must agree, because a process that has just ended may still be listed.
                 LOG.warning(
                     "this shell is a worker beside other processes, and runs %s%s with the code that it has imported, even after that "
                     "code changes; start the shell with COTERIE_WORKER=false, or pass worker=False, and don't call register() in it",

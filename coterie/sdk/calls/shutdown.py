@@ -21,18 +21,18 @@ from functools import partial
 from typing import Any, Final, Protocol, TypeVar
 
 from coterie.actors.errors import CoterieError, Unreachable
-from coterie.actors.host_process import forks, late_threads
+from coterie.actors.host_process import forks
 from coterie.actors.host_process.patches import patching
 from coterie.actors.runtime import run_in_thread
 from coterie.sdk.link import ending, masters
 
-JOIN_PATIENCE: Final = 5.0  # seconds that the hand-over waits for the threads that Python joins, which may work for a function
-THREAD_CHECK: Final = 0.1  # seconds between checks whether the application's threads have ended
+JOIN_PATIENCE: Final = 5.0  # The hand-over waits this many seconds for the threads that Python joins, which may be working for a function.
+THREAD_CHECK: Final = 0.1  # This many seconds pass between checks whether the application's threads have ended.
 STREAM_GRACE: Final = 10.0  # Streams get the default `grace`, in seconds, unless they follow an actor whose class this process has.
 STREAM_CHECK: Final = 0.1  # A stopping server checks its streams at this interval, in seconds.
 POOL_MODULES: Final = ("concurrent.futures.thread", "concurrent.futures.process")
 
-_threading: Final[Any] = threading  # for its private names
+_threading: Final[Any] = threading  # The type `Any` allows access to the module's private names.
 
 
 class Stoppable(Protocol):
@@ -69,13 +69,6 @@ _streams: Final[weakref.WeakKeyDictionary[Endless, tuple[str, weakref.ref[object
 forks.reset_after_fork(_streams.clear)
 
 
-def prepare() -> None:
-    """Let a cluster that starts now create threads, even if the main thread ends."""
-    if late_threads.REFUSES_THREADS:
-        watch_main_thread()
-        late_threads.allow()
-
-
 def watch(functions: Stoppable) -> None:
     """Stop these functions gracefully at the end of the process."""
     _watched.add(functions)
@@ -104,7 +97,7 @@ def _install() -> None:
 @patching("threading._register_atexit", "a program must stop its cluster before it ends")
 def stop_nodes_at_exit() -> None:
     """Stop the nodes in threads before Python waits for their threads of gRPC."""
-    with contextlib.suppress(RuntimeError):  # Python is past that point
+    with contextlib.suppress(RuntimeError):  # Python refuses the handler if its shutdown has already begun.
         _threading._register_atexit(_stop_nodes)
 
 
@@ -115,7 +108,7 @@ def _stop_nodes() -> None:
 
 
 def _at_exit() -> None:
-    _end(_drain())  # those that started after the main thread had ended
+    _end(_drain())  # This drains the functions that started after the main thread had ended.
     for functions in tuple(_watched):
         functions.release()
 
@@ -141,13 +134,12 @@ def _end(drained: list[Stoppable]) -> None:
 
 def _shut_down(original: Callable[[], object]) -> None:
     """Replace `threading._shutdown`, which closes the pools and joins all threads."""
-    late_threads.allow()
     forks.notice()
     if not any(functions.busy for functions in tuple(_watched)):
         original()
     elif not _application_threads():
         _drain_before(original)
-    else:  # the program goes on in these threads, and so do its functions
+    else:  # The program continues in the application's threads, and so do its functions.
         try:
             forks.own_thread("coterie/exit", partial(_outlast_threads, _postpone_pools()), daemon=False).start()
         finally:
@@ -164,7 +156,7 @@ def _drain_before(close: Callable[[], object]) -> None:
     try:
         drained = _drain()
         ended = run_in_thread("coterie/hand-over", partial(_end_after, closed, drained))
-    finally:  # also after Ctrl+C
+    finally:  # `close` must run even after Ctrl+C.
         close()
         closed.set()
     ended.get()
@@ -180,7 +172,7 @@ def _application_threads() -> list[threading.Thread]:
     threads, processes = (sys.modules.get(name) for name in POOL_MODULES)
     alive = threading.enumerate()
     while True:
-        with contextlib.suppress(RuntimeError):  # a pool has started a thread meanwhile
+        with contextlib.suppress(RuntimeError):  # If a pool starts a thread during the iteration, the loop tries again.
             others = {*getattr(threads, "_threads_queues", ()), *getattr(processes, "_threads_wakeups", ())}
             break
     others |= {threading.main_thread(), threading.current_thread()}
@@ -189,7 +181,7 @@ def _application_threads() -> list[threading.Thread]:
 
 def _postpone_pools() -> Callable[[], None]:
     """Keep Python from closing the pools. Returns a function that closes them."""
-    for name in POOL_MODULES:  # a later import would fail
+    for name in POOL_MODULES:  # Importing these modules later, during Python's shutdown, would fail.
         importlib.import_module(name)
     postponed: list[Callable[[], object]] = []
     with patching("threading._threading_atexits", "functions can't use thread pools after the main thread has ended"):
@@ -212,7 +204,7 @@ def _module_of(call: object) -> str:
 
 def _outlast_threads(close: Callable[[], None]) -> None:
     while threads := _application_threads():
-        with contextlib.suppress(RuntimeError):  # it is just starting
+        with contextlib.suppress(RuntimeError):  # A thread that is just starting can't be joined yet.
             threads[0].join(THREAD_CHECK)
     _drain_before(close)
 
@@ -230,7 +222,7 @@ def end_with_server(stream: _Endless, actor: str = "") -> _Endless:
     """Keep a stream from holding up the stop of uvicorn, and return it."""
     task = None
     if (asyncio := sys.modules.get("asyncio")) is not None:
-        with contextlib.suppress(RuntimeError):  # this thread has no event loop
+        with contextlib.suppress(RuntimeError):  # This thread may have no event loop.
             task = asyncio.current_task()
     _streams[stream] = actor, None if task is None else weakref.ref(task)
     watch_server()
@@ -299,7 +291,7 @@ def _watch_uvicorn(server: Any) -> None:
         if _ends_process(self):
             masters.uvicorn_has_stopped(self)
             await resolved(run_in_thread("coterie/exit", lambda: _end(_drain())))
-            if signal.SIGTERM in getattr(self, "_captured_signals", ()):  # no exit handler will run
+            if signal.SIGTERM in getattr(self, "_captured_signals", ()):  # uvicorn raises SIGTERM again, so no exit handler will run.
                 await resolved(run_in_thread("coterie/exit", ending.tell_nodes))
 
     server.shutdown = stop

@@ -11,7 +11,7 @@ import resource
 import signal
 from typing import Final
 
-SIGNAL_PATIENCE: Final = 1.0  # seconds for which such a failure waits for this process's own signal
+SIGNAL_PATIENCE: Final = 1.0  # After a subprocess has ended, a failed function waits this many seconds for this process's own stop signal.
 
 
 def subprocess_usage() -> object:
@@ -21,8 +21,10 @@ def subprocess_usage() -> object:
 
 def subprocess_has_ended(usage: object) -> bool:
     """Return whether a subprocess has ended since `subprocess_usage` returned this."""
-    with contextlib.suppress(ChildProcessError, AttributeError):  # there is none, or this is macOS before Python 3.13
-        if os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None:  # nobody has waited for it, as after a broken pipe
+    # There may be no subprocess, and macOS lacks `os.waitid` before Python 3.13.
+    with contextlib.suppress(ChildProcessError, AttributeError):
+        # This finds an ended subprocess that nobody has waited for, as happens after a broken pipe.
+        if os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None:
             return True
     return usage != subprocess_usage()
 

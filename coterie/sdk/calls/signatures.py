@@ -29,7 +29,7 @@ _VALUE_TYPE: Final = re.compile(
 
 def name_of(function: object) -> str:
     """Return the module and the name of a function, for messages."""
-    while isinstance(function, functools.partial):  # its text would quote its arguments
+    while isinstance(function, functools.partial):  # The text of a partial would quote its arguments.
         function = function.func
     named = function if hasattr(function, "__qualname__") else type(function)
     module = getattr(named, "__module__", None)
@@ -96,7 +96,7 @@ def unsupplied(function: Callable[..., object]) -> tuple[Signature, bool]:
         if place < added.leading and each.kind in (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD):
             continue
         if each.name in added.keywords and each.kind in (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY):
-            by_keyword = True  # a later positional argument would take its place
+            by_keyword = True  # The later parameters become keyword-only, because a positional argument would take this parameter's place.
         elif not by_keyword or each.kind is Parameter.VAR_KEYWORD:
             left.append(each)
         elif each.kind is not Parameter.VAR_POSITIONAL:
@@ -175,8 +175,8 @@ def _supplied(function: Callable[..., object], parameters: list[Parameter]) -> b
     if not required:
         return False
     if not any(each.kind in _VARIABLE for each in signature_of(function, own=True).parameters.values()) and type(function) is FunctionType:
-        return False  # the wrapper says what it takes
-    # With a further parameter, the decorator may supply that one, and the first takes the `Run` under another name.
+        return False  # The wrapper's own signature says exactly what it takes.
+    # If there is a further parameter, the decorator may supply that parameter, and the first one takes the `Run` under another name.
     return (
         (wrappers.passing(function) == "more" and len(parameters) == 1)
         or len(required) > 1

@@ -15,9 +15,10 @@ from collections.abc import Callable, Iterator
 from types import FunctionType, MethodType
 from typing import Any, Final, Literal, NamedTuple
 
-MAX_LAYERS: Final = 100  # a mock has every attribute
+MAX_LAYERS: Final = 100  # The search for wrapped functions needs a limit, because a mock has every attribute.
 
-Passing = Literal["same", "more", "unknown"]  # the arguments that the inner function gets, compared with those of the call
+# `Passing` compares the arguments that the inner function gets with the arguments of the call.
+Passing = Literal["same", "more", "unknown"]
 
 
 class Supplied(NamedTuple):
@@ -73,21 +74,22 @@ def supplied(function: Callable[..., object]) -> Supplied | None:
 
 
 def _read(wrapper: object) -> tuple[Passing, Supplied | None]:
-    proxy = type(wrapper) is not FunctionType  # it passes `isinstance`
+    proxy = type(wrapper) is not FunctionType  # A proxy would pass an `isinstance` check.
     if proxy:
-        wrapper = getattr(wrapper, "_self_wrapper", None)  # that of wrapt takes `(wrapped, instance, args, kwargs)`
+        # The wrapper function of a wrapt proxy takes `(wrapped, instance, args, kwargs)`.
+        wrapper = getattr(wrapper, "_self_wrapper", None)
     if type(wrapper) is not FunctionType:
         return "unknown", None
     if any(
         getattr(each, "new", None) is getattr(sys.modules.get("unittest.mock"), "DEFAULT", ...)
         for each in vars(wrapper).get("patchings", ())
     ):
-        return "more", None  # `mock.patch` passes the mock that it creates
+        return "more", None  # `mock.patch` passes the mock that it creates.
     try:
         definition = ast.parse(textwrap.dedent(inspect.getsource(wrapper.__code__))).body[0]
         cells = zip(wrapper.__code__.co_freevars, wrapper.__closure__ or (), strict=True)
         inner = {name for name, cell in cells if cell.cell_contents is vars(wrapper).get("__wrapped__")}
-    except (OSError, SyntaxError, ValueError, IndexError):  # it has no source, or is a lambda within a longer statement
+    except (OSError, SyntaxError, ValueError, IndexError):  # The wrapper has no source, or is a lambda within a longer statement.
         return "unknown", None
     if not isinstance(definition, (ast.FunctionDef, ast.AsyncFunctionDef)):
         return "unknown", None

@@ -23,7 +23,8 @@ class Link(Protocol):
     """Sends requests to a node. Any thread may use it."""
 
     node: str
-    ended: LightFuture[BaseException | None]  # the error once it has failed for good, or None once it has stopped
+    # This future resolves to the error once the link has failed permanently, or to None once the link has stopped.
+    ended: LightFuture[BaseException | None]
 
     @property
     def process(self) -> str:

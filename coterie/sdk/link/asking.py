@@ -16,7 +16,7 @@ from coterie.node.ipc.launch import connect
 from coterie.node.ipc.messages import Ending, Restart
 from coterie.sdk.link import R
 
-STOP_TIMEOUT: Final = 60.0  # seconds to wait for the end of the node; it needs less unless it hangs
+STOP_TIMEOUT: Final = 60.0  # The caller waits this many seconds for the node to end. A node needs less unless it hangs.
 
 
 def ask_node(directory: Path, message: Request[R], timeout: float, extension: Callable[[], float] = lambda: 0.0) -> R:

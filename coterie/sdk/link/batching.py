@@ -20,7 +20,8 @@ from coterie.actors.errors import Indeterminate, SessionExpired, VersionMismatch
 from coterie.actors.host_process import forks, green
 from coterie.actors.runtime import LightFuture
 from coterie.sdk.link import Link
-from coterie.state.commands import Command, encode
+from coterie.state.codec import encode
+from coterie.state.commands import Command
 from coterie.state.messages import MAX_BATCH, MAX_BATCH_BYTES, StateCommand, outcomes_of, request_encoded
 from coterie.transport.interruptions import is_interruption
 
@@ -29,12 +30,12 @@ if TYPE_CHECKING:
 
     from coterie.sdk.holder import HolderPorts
 
-LINGER: Final = 0.5  # seconds for which commands of tasks wait for an earlier request, to share the next one
-GATHER: Final = 0.001  # seconds without a new task after which a request stops waiting for the threads of the previous one
-MOST_GATHERS: Final = 8  # how often it waits that long
+LINGER: Final = 0.5  # The commands of tasks wait up to this many seconds for an earlier request, so that they can share the next request.
+GATHER: Final = 0.001  # After this many seconds without a new task, a request stops waiting for the threads of the previous request.
+MOST_GATHERS: Final = 8  # A request waits for `GATHER` at most this many times.
 
-Encoded = tuple[str, bytes]  # the result of `commands.encode`
-Outcome = bytes | BaseException  # the encoded result of a command, or its error
+Encoded = tuple[str, bytes]  # `codec.encode` returns this pair.
+Outcome = bytes | BaseException  # An outcome is the encoded result of a command, or its error.
 Then = Callable[[Outcome], object]
 Waiter = TypeVar("Waiter")
 
@@ -70,7 +71,7 @@ class Batch(Generic[Waiter]):
             if not is_interruption(error):
                 answer.fail(error)
                 return
-            if not answer.done:  # the interruption is meant for this thread alone
+            if not answer.done:  # The interruption is meant for this thread alone, so the other waiters get an error instead.
                 answer.fail(interrupted())
             raise
 
@@ -95,14 +96,16 @@ class Combiner:
     def _reset(self) -> None:
         self._waiting: deque[tuple[Encoded, LightFuture[Outcome]]] = deque()
         self._busy, self._forks = False, forks.count
-        self._expected = 0, -math.inf  # threads that may come back, and until when the first one waits for the others
-        self._wake_at_count: tuple[int, green.Bell] | None = None  # for `_send_soon`, once that many commands wait
+        # This holds the number of threads that may enqueue again, and the time until which the first of them waits for the others.
+        self._expected = 0, -math.inf
+        self._wake_at_count: tuple[int, green.Bell] | None = None  # The bell wakes `_send_soon` once the given number of commands wait.
 
     def apply(self, command: Command) -> Outcome:
         """Return a command's encoded result. Errors are returned or raised."""
         encoded = encode(command)
         forks.notice()
-        if self._forks != forks.count:  # the parent sends what its threads have left here
+        # A forked child starts empty, because the parent sends the commands that its threads have left here.
+        if self._forks != forks.count:
             self._reset()
         is_first = not self._busy
         expected, expected_until = self._expected
@@ -118,7 +121,7 @@ class Combiner:
             self._send_soon(expected)
         elif (wake := self._wake_at_count) is not None and len(self._waiting) >= wake[0]:
             wake[1].ring()
-        if self._busy:  # otherwise that request has ended before it could see this command
+        if self._busy:  # If nothing is busy, the earlier request ended before it could see this command.
             with contextlib.suppress(pykka.Timeout):
                 reply.get(timeout=LINGER)
         if not reply.done:
@@ -129,7 +132,7 @@ class Combiner:
         self._busy = False
         while self._waiting:
             batch: Batch[LightFuture[Outcome]] = Batch()
-            with contextlib.suppress(IndexError):  # none is left
+            with contextlib.suppress(IndexError):  # The queue may run empty.
                 while not batch.full:
                     batch.add(*self._waiting.popleft())
             if batch.commands:
@@ -141,16 +144,16 @@ class Combiner:
         gathers = len(batch.commands) > 1 and answer.error is None
         if gathers:
             self._expected = expected, time.monotonic() + MOST_GATHERS * GATHER
-            self._busy = False  # before the look at `_waiting`, so that a later command sees it
+            self._busy = False  # The flag is cleared before `_waiting` is read, so that a later command sees the cleared flag.
         has_waiting = bool(self._waiting)
         if has_waiting:
             self._busy = True
         for reply, outcome in batch.outcomes(answer):
             reply.set(outcome)
-        if gathers and not has_waiting:  # the first thread that comes back calls `_send_soon`
+        if gathers and not has_waiting:  # The first thread that comes back calls `_send_soon`.
             return
         if gathers:
-            with contextlib.suppress(RuntimeError):  # the system refused to create a thread
+            with contextlib.suppress(RuntimeError):  # The system may refuse to create a thread.
                 forks.own_thread("coterie/enqueue", partial(self._send_soon, expected)).start()
                 return
         self._send_waiting()
@@ -173,7 +176,7 @@ class Combiner:
                     break
                 before = count
                 all_back.wait(GATHER)
-        finally:  # a signal may interrupt a caller's thread
+        finally:  # The commands must be sent even if a signal interrupts the caller's thread.
             self._wake_at_count = None
             self._send_waiting()
 
@@ -190,7 +193,7 @@ class Batcher:
 
         It gets the errors of `StateCommand`. If the caller is cancelled, the command may still take effect.
         """
-        import asyncio  # a service without coroutines never imports it
+        import asyncio  # The import is local, so that a service without coroutines never loads asyncio.
 
         encoded, loop = encode(command), asyncio.get_running_loop()
         batch, result = self._open.get(loop), loop.create_future()
@@ -202,7 +205,7 @@ class Batcher:
 
     def _send(self, loop: asyncio.AbstractEventLoop, batch: Batch[asyncio.Future[bytes]], began: float) -> None:
         def wake_loop(answer: LightFuture) -> None:
-            with contextlib.suppress(RuntimeError):  # the loop is closed
+            with contextlib.suppress(RuntimeError):  # The loop may be closed.
                 loop.call_soon_threadsafe(self._answered, loop, batch, began, answer)
 
         if self._open.get(loop) is batch:
@@ -211,11 +214,12 @@ class Batcher:
 
     def _answered(self, loop: asyncio.AbstractEventLoop, batch: Batch[asyncio.Future[bytes]], began: float, answer: LightFuture) -> None:
         for command, (result, outcome) in zip(batch.commands, batch.outcomes(answer), strict=True):
-            if result.done():  # its caller was cancelled
+            if result.done():  # The command's caller was cancelled.
                 continue
             if not isinstance(outcome, BaseException):
                 result.set_result(outcome)
-            elif isinstance(outcome, (SessionExpired, VersionMismatch)) and len(batch.commands) > 1:  # not applied; see `StateBatch`
+            # The command was not applied (see `StateBatch`), so it is sent again on its own.
+            elif isinstance(outcome, (SessionExpired, VersionMismatch)) and len(batch.commands) > 1:
                 now = time.monotonic()
                 alone: Batch[asyncio.Future[bytes]] = Batch(None if batch.timeout is None else max(0.001, began + batch.timeout - now))
                 alone.add(command, result)

@@ -11,8 +11,8 @@ from coterie.proto.packing import pack
 from coterie.sdk.link import Link
 from coterie.state.messages import StateRead
 
-READ_TIMEOUT: Final = 0.05  # seconds; short, because its error says as much as its answer
-NODE_TIMEOUT: Final = 0.4  # seconds after which the node itself counts as silent
+READ_TIMEOUT: Final = 0.05  # The read waits only this many seconds, because its error says as much as its answer.
+NODE_TIMEOUT: Final = 0.4  # After this many seconds, the node itself counts as silent.
 
 
 def has_quorum(link: Link) -> bool:

@@ -11,10 +11,10 @@ import attrs
 
 from coterie.actors.config import Config
 
-Identity = tuple[str, str, int, int]  # of a cluster object, see `calls.origins`
+Identity = tuple[str, str, int, int]  # An `Identity` identifies a cluster object across processes. See `calls.origins`.
 
-_worker: Final[dict[Identity, Config]] = {}  # in a child: the worker's cluster object, and the way to its node
-_clusters: Final[list[Any]] = []  # in a child: the objects that the application has created
+_worker: Final[dict[Identity, Config]] = {}  # In a child, this maps the worker's cluster object to the configuration that reaches its node.
+_clusters: Final[list[Any]] = []  # In a child, this lists the cluster objects that the application has created.
 
 
 def become_child(cluster: Identity, node: Config) -> None:

@@ -26,21 +26,22 @@ from coterie.sdk.link import Link
 from coterie.sdk.link.busy import has_quorum
 from coterie.sdk.link.first_call import LEAST_WAIT
 from coterie.sdk.link.start import is_starting
-from coterie.state import standing
+from coterie.state import work_origin
 from coterie.transport.interruptions import ignoring_errors
 
 T = TypeVar("T")
 
 NO_NODE: Final = NoQuorum, Unreachable, Overloaded
 NO_ANSWER: Final = NoQuorum, Unreachable, Indeterminate
-PAUSE: Final = 0.1  # seconds between two attempts
-OVERTIME: Final = 0.5  # seconds beyond its timeout in which an attempt can still give its own, more exact error
-STOP_PATIENCE: Final = 30.0  # seconds; limited, because the attempt may be waiting for the caller of `stop`
+PAUSE: Final = 0.1  # This many seconds pass between two attempts.
+OVERTIME: Final = 0.5  # An attempt gets this many seconds beyond its timeout to raise its own, more exact error.
+# `stop` waits only this many seconds for an attempt, because the attempt may be waiting for the caller of `stop`.
+STOP_PATIENCE: Final = 30.0
 
 
 def in_task() -> bool:
     """Return whether the caller is a task. Its changes always wait in full."""
-    return standing.of_caller() != standing.NEW
+    return work_origin.of_caller() != work_origin.NEW
 
 
 class Writer(NamedTuple):
@@ -61,8 +62,8 @@ class _Threads:
     def __init__(self) -> None:
         self.attempt: LightFuture[None] | None = None
         self.probe: LightFuture[None] | None = None
-        self.failure: NoQuorum | Unreachable | Overloaded | None = None  # of the latest attempt
-        self.outage = Outage()  # until there is a link
+        self.failure: NoQuorum | Unreachable | Overloaded | None = None  # This is the error of the latest attempt, if it found no node.
+        self.outage = Outage()  # This object tracks the outage until there is a link.
         self.serves_cache = False
         self.is_stopped = False
 
@@ -83,7 +84,7 @@ class Connector:
         self._current = current
         self._start = start
         self._awaits_node = awaits_node
-        self._lock = forks.ProcessLock()  # guards the start of a thread
+        self._lock = forks.ProcessLock()  # This lock guards the start of a thread.
         self._first_write = forks.ProcessLock()
         self._by_fork: dict[int, _Threads] = {}
 
@@ -147,7 +148,7 @@ class Connector:
         """Like `connect_for_change`, but return False without a node."""
         if self._connects_directly():
             return True
-        if self._config().data_dir:  # the node of this host may be restarting, and a miss would end a session
+        if self._config().data_dir:  # The node of this host may be restarting, and a cache miss would end a user's session.
             default = max(default, self.request_timeout)
         threads = self._threads
         threads.serves_cache = True
@@ -169,7 +170,7 @@ class Connector:
 
     def _await_in_full(self, threads: _Threads, timeout: float, is_excused: Callable[[], bool] = lambda: False) -> None:
         if not self._config().data_dir and timeout >= self.request_timeout:
-            self._attempt(threads).get()  # a client's attempt ends in time, with the cause for each address
+            self._attempt(threads).get()  # A client's attempt ends in time by itself, and its error names the cause for each address.
         else:
             self._await(threads, timeout, OVERTIME, is_excused)
 
@@ -180,7 +181,7 @@ class Connector:
             _wait(attempt, until + overtime - clock.now())
             while not attempt.done and is_excused():
                 _wait(attempt, 2 * OVERTIME)
-                if not is_excused():  # the node has only just begun to serve
+                if not is_excused():  # The node has only just begun to serve, so the attempt gets its full time again.
                     _wait(attempt, seconds + overtime)
             if not isinstance(attempt.error, NO_NODE) or clock.now() + OVERTIME >= until:
                 break
@@ -214,7 +215,7 @@ class Connector:
             raise
         finally:
             threads.failure = failure
-            if failure is None:  # any other error is no outage, and the next call must wait for it
+            if failure is None:  # Any other error is no outage, so the next call must wait for its attempt.
                 threads.outage.answered(clock.now())
 
     # -- writes to the log ----------------------------------------------------------------------------------------------------
@@ -251,7 +252,7 @@ class Connector:
         while True:
             try:
                 return self.connect()
-            except Unreachable:  # at once, if this process may not start the node
+            except Unreachable:  # `connect` raises this at once if this process may not start the node.
                 if clock.now() + OVERTIME >= until:
                     raise
             time.sleep(PAUSE)
@@ -264,7 +265,8 @@ class Connector:
         try:
             return function()
         except NO_ANSWER as error:
-            has_waited = clock.now() - began >= self.request_timeout / 2  # a quick failure, such as a lost answer, deserves its retries
+            # Only a long wait suspends writes. A quick failure, such as a lost answer, is retried.
+            has_waited = clock.now() - began >= self.request_timeout / 2
             may_be_busy = isinstance(error, Overloaded)
             if has_waited and not may_be_busy and self.outage.suspend(began, clock.now(), describe(error)):
                 writer.on_suspended(describe(error), self._probe(writer))
@@ -292,19 +294,19 @@ class Connector:
             if threads.probe is None or threads.probe.done:
                 try:
                     threads.probe = run_in_thread("coterie/outage", partial(self._run_probe, threads, writer))
-                except RuntimeError:  # without a thread, nothing would end the outage
+                except RuntimeError:  # Without a thread, nothing would end the outage.
                     self.outage.resume(clock.now())
                     threads.probe = LightFuture()
                     threads.probe.set()
             return threads.probe
 
     def _run_probe(self, threads: _Threads, writer: Writer) -> None:
-        with contextlib.suppress(Exception):  # any other error is no outage, and the next call gets it too
+        with contextlib.suppress(Exception):  # Any other error is no outage, and the next call gets that error too.
             while not threads.is_stopped:
                 with contextlib.suppress(*NO_ANSWER):
                     while (link := self._current()) is None:
                         self._attempt(threads).get()
-                    if not has_quorum(link):  # a busy cluster is no outage
+                    if not has_quorum(link):  # A busy cluster is no outage.
                         writer.probe(link)
                     break
                 time.sleep(PAUSE)

@@ -22,6 +22,7 @@ from coterie.actors.runtime import LightFuture, run_in_thread
 from coterie.node.ipc.connection import Connection, Unanswered
 from coterie.node.ipc.messages import ClientHello, ClientWelcome
 from coterie.node.ipc.remote_connection import PROTOCOL, RemoteConnection
+from coterie.proto.versions import is_unsupported, unsupported
 from coterie.transport.addresses import Address
 from coterie.transport.errors import DialError, TlsError
 from coterie.transport.stream import dial
@@ -30,10 +31,10 @@ from coterie.transport.tls_stream import dial_tls
 if TYPE_CHECKING:
     from coterie.transport.tls import Tls
 
-STAGGER: Final = 0.2  # seconds after which the next attempt begins, although the last one is under way
-TIMEOUT: Final = 3.0  # seconds for each step of an attempt; a node waits less for its quorum
-MAX_NAMED: Final = 8  # addresses in an error
-_NETWORK_TROUBLE: Final = ("handshakes too slow", "handshakes broken off")  # reasons of a TlsError that may pass
+STAGGER: Final = 0.2  # The next attempt begins after this many seconds, even if the previous attempt is still under way.
+TIMEOUT: Final = 3.0  # Each step of an attempt may take this many seconds. A node waits less long for its quorum.
+MAX_NAMED: Final = 8  # An error names at most this many addresses.
+_NETWORK_TROUBLE: Final = ("handshakes too slow", "handshakes broken off")  # A TlsError with one of these reasons may be temporary.
 
 
 class Found(NamedTuple):
@@ -73,8 +74,9 @@ class Dialler:
         self._data_dir = data_dir
         self._text, self._hosts, self._process = hosts, parse_hosts(hosts), process
         self._open_tls, self._token, self._respond, self._closed = open_tls, token, respond, closed
-        self._known: dict[Host, tuple[str, ...]] = {}  # the latest answers of DNS, for when it fails
-        self._random = random.Random()  # the application may have seeded the shared one alike in all processes
+        self._known: dict[Host, tuple[str, ...]] = {}  # The latest answers of DNS are kept for when DNS fails.
+        # The dialler has its own generator, because the application may have seeded the shared one alike in all processes.
+        self._random = random.Random()
 
     def find(self, first: Address | None = None, last: Address | None = None, skip: Address | None = None) -> Found:
         """Try each address once, in random order. Blocks.
@@ -92,9 +94,9 @@ class Dialler:
             attempt = running[target] = run_in_thread("client/connect", work)
             attempt.on_done(lambda: outcomes.put((target, attempt)))
 
-        for host in self._hosts:  # in threads, because the name of a dead host may take long
+        for host in self._hosts:  # The lookups run in threads, because resolving the name of a dead host may take long.
             begin(host, partial(self._look_up, host))
-        next_at = time.monotonic() + STAGGER  # or as soon as all names are known
+        next_at = time.monotonic() + STAGGER  # The first attempt begins at this time, or as soon as all names are resolved.
         while running or waiting:
             if waiting and (not running or time.monotonic() >= next_at):
                 self._random.shuffle(waiting)
@@ -123,7 +125,7 @@ class Dialler:
     def _look_up(self, host: Host) -> list[Address]:
         try:
             self._known[host] = host.lookup()
-        except ValueError:  # AddressError
+        except ValueError:  # A failed lookup raises AddressError, which is a ValueError.
             if host not in self._known:
                 raise
         return [Address(ip, host.ports.client) for ip in self._known[host]]
@@ -143,15 +145,16 @@ class Dialler:
             welcome = answer.get(timeout=TIMEOUT)
             if not isinstance(welcome, ClientWelcome):
                 raise VersionMismatch("it is no node of coterie")
+            if is_unsupported(welcome.version):
+                raise VersionMismatch(unsupported(f"the node {welcome.node}", welcome.version, __version__))
         except BaseException as error:
             connection.close()
             if isinstance(error, pykka.Timeout):
                 raise Unreachable(f"no answer within {TIMEOUT:g} s") from None
-            if isinstance(error, Unreachable):  # in TLS 1.3, a server refuses a certificate only after the handshake
+            if isinstance(error, Unreachable):  # In TLS 1.3, a server refuses a certificate only after the handshake.
                 hint = "" if tls is not None else "; if it uses TLS, give this client its secret or a certificate"
                 raise connection.error or Unreachable(f"it has closed the connection{hint}") from None
             raise
-        connection.has_classes = welcome.has_classes
         return Found(connection, welcome, address, welcome.time - time.time())
 
     def _error(self, problems: dict[str, BaseException]) -> CoterieError:

@@ -21,14 +21,14 @@ from coterie.actors.host_process import forks
 from coterie.actors.host_process.imports import IMPORTING
 from coterie.sdk.link import masters
 
-ANSWER_TIMEOUT: Final = 10.0  # seconds for a node to say whether it stops
-STALLED_TIMEOUT: Final = 2.0  # the same, if it already keeps this process waiting
-START_TIMEOUT: Final = 30.0  # seconds for a node that is starting to get that far
-AFTERMATH: Final = 2.0  # seconds in which the process normally exits, and so starts no node
-POLL: Final = 0.05  # seconds
+ANSWER_TIMEOUT: Final = 10.0  # A node has this many seconds to say whether it stops.
+STALLED_TIMEOUT: Final = 2.0  # A node that already keeps this process waiting has only this many seconds to answer.
+START_TIMEOUT: Final = 30.0  # A starting node has this many seconds to finish its start.
+AFTERMATH: Final = 2.0  # The process normally exits within this many seconds after telling its nodes, and starts no node meanwhile.
+POLL: Final = 0.05  # A wait for `_exits_at` checks the time at this interval, in seconds.
 
-_configs: Final[dict[Path, Config]] = {}  # by data directory
-_exits_at = 0.0  # the monotonic time before which this process starts no node
+_configs: Final[dict[Path, Config]] = {}  # The key is the data directory.
+_exits_at = 0.0  # This process starts no node before this monotonic time.
 
 
 def prepare(config: Config) -> None:
@@ -55,12 +55,12 @@ def hold_back() -> None:
 
 def tell_nodes() -> None:
     """Tell the nodes that this process ends, and wait for those that stop."""
-    global _exits_at  # noqa: PLW0603 - a fact about the process
+    global _exits_at  # noqa: PLW0603 - The value belongs to the whole process.
     forks.notice()
     _exits_at = float("inf")
     try:
         for directory, config in tuple(_configs.items()):
-            # No node runs, it has an earlier version, or Python refuses a thread. It then ends after `linger`.
+            # No node may be running, or Python may refuse a thread. A running node then ends after `linger`.
             with contextlib.suppress(CoterieError, OSError, RuntimeError):
                 _tell(directory, config)
     finally:
@@ -79,10 +79,10 @@ def _tell(directory: Path, config: Config) -> None:
         from coterie.sdk.link.asking import ask_node
         from coterie.sdk.link.session import is_stalled
 
-    unlock(lock_directory(directory, START_TIMEOUT))  # a node that starts has the cache only in its memory
+    unlock(lock_directory(directory, START_TIMEOUT))  # This waits for a starting node, which has the cache only in its memory.
     stops = bool(master) and masters.master_stops(master)
     ending = Ending(os.getpid(), own_unit(), master, stops, ends_container)
-    # Judged only after the first wait: an idle process has sent its last requests just now.
+    # `is_stalled` is checked only after the first wait, because an idle process has sent its last requests just now.
     ask_node(directory, ending, STALLED_TIMEOUT, lambda: 0.0 if is_stalled(directory) else ANSWER_TIMEOUT - STALLED_TIMEOUT)
 
 
@@ -92,13 +92,13 @@ class _LastExitHandler:
     `atexit` calls the earliest handlers last. But it releases them all afterwards, while the interpreter and its threads still work.
     """
 
-    exits = False  # multiprocessing also releases the handlers, in a new child
+    exits = False  # This flag tells a real exit from a new child of `multiprocessing`, which also releases the handlers.
 
     def note_exit(self) -> None:
         self.exits = True
 
     def __del__(self) -> None:
-        if self.exits or getattr(threading, "_SHUTTING_DOWN", False):  # `atexit` doesn't call a handler that another one has added
+        if self.exits or getattr(threading, "_SHUTTING_DOWN", False):  # `atexit` doesn't call a handler that another handler has added.
             with contextlib.suppress(KeyboardInterrupt):
                 tell_nodes()
 
@@ -109,7 +109,7 @@ def _install() -> None:
 
 
 def _after_fork() -> None:
-    global _exits_at  # noqa: PLW0603 - a fact about the process
+    global _exits_at  # noqa: PLW0603 - The value belongs to the whole process.
     _exits_at = 0.0
 
 

@@ -14,7 +14,7 @@ from coterie.actors.runtime.durations import LONGEST, Duration, seconds
 
 T = TypeVar("T")
 
-LEAST_WAIT: Final = 2.0  # seconds
+LEAST_WAIT: Final = 2.0  # A first call allows at least this many seconds for its connection.
 
 _timeout: Final[ContextVar[Duration | None]] = ContextVar("coterie_first_call", default=None)
 
@@ -38,6 +38,6 @@ def within_wait(wait: float | None, connect: Callable[[], T]) -> T:
 def timeout() -> float | None:
     """Return the seconds that the current call has given, if any."""
     if (given := _timeout.get()) is not None:
-        with contextlib.suppress(ValueError):  # the request reports it
+        with contextlib.suppress(ValueError):  # The request itself reports an invalid timeout.
             return min(seconds(given), LONGEST) or None
     return None

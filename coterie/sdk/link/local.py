@@ -19,6 +19,7 @@ from coterie.actors.errors import (
     CoterieError,
     StorageError,
     Unreachable,
+    VersionMismatch,
 )
 from coterie.actors.host_process import green
 from coterie.actors.runtime import LightFuture, presence, run_in_thread
@@ -33,16 +34,17 @@ from coterie.node.ipc.messages import (
     Welcome,
 )
 from coterie.node.ipc.mirror_access import MirrorAccess
+from coterie.proto.versions import is_unsupported, unsupported
 from coterie.sdk.link import child_role, ending, masters
 from coterie.sdk.link.asking import STOP_TIMEOUT, ask_node
 from coterie.sdk.link.requests import ANSWER_PATIENCE
 from coterie.sdk.link.session import Session
 
-GREET_TIMEOUT: Final = 60.0  # seconds for a running node to accept this process, or to end
-GREETINGS: Final = 600  # attempts to find a node that does not end before it has accepted this process
-FIRST_PAUSE: Final = 0.1  # seconds between two attempts to reach the node; doubles up to `LAST_PAUSE`
+GREET_TIMEOUT: Final = 60.0  # A running node has this many seconds to accept this process, or to end.
+GREETINGS: Final = 600  # This process tries this many times to find a node that accepts it before that node ends.
+FIRST_PAUSE: Final = 0.1  # The pause between attempts to reach the node starts at this many seconds, and doubles up to `LAST_PAUSE`.
 LAST_PAUSE: Final = 2.0
-STABLE: Final = 10.0  # seconds that a node must have run for the next pause to be short again
+STABLE: Final = 10.0  # Once a node has run for this many seconds, the next pause is short again.
 
 _Greeted = tuple[Connection, Welcome, DirectConnection | None]
 
@@ -59,9 +61,6 @@ class LocalRoute:
     def __init__(self, session: Session, guest: bool = False, may_start: bool = True) -> None:
         self._session, self._config, self._guest = session, session.config, guest
         self._project = project.in_production(self._config)
-        self._has_cache = False  # of the latest node
-        self._has_classes = False
-        self._has_short_state = False
         self._launcher = Launcher(self._config, may_start and not guest)
         self._pause, self._connected_at, node = FIRST_PAUSE, 0.0, self._config.node_id
         self.ended, self.absent = f"the process of node {node} ended", f"the node {node} is not running"
@@ -90,9 +89,8 @@ class LocalRoute:
             welcome = LightFuture()
             connection.ask(self._hello(failure), welcome)
             try:
-                self._has_cache = welcome.get(timeout=patience).has_cache
-                self._has_classes = connection.has_classes = welcome.get().has_classes
-                self._has_short_state = connection.has_short_state = welcome.get().has_short_state
+                if is_unsupported(version := welcome.get(timeout=patience).version):
+                    raise VersionMismatch(unsupported(f"the node {self._config.node_id}", version, __version__))
                 return connection, welcome.get(), self._connect_directly()
             except (Unreachable, pykka.ActorDeadError) as error:
                 connection.close()
@@ -114,7 +112,6 @@ class LocalRoute:
             settings={"node_id": config.node_id} if self._guest else node_settings(config),
             log_level=logging.getLogger("coterie").getEffectiveLevel(),
             process=self._session.process,
-            falls_back=True,
             failure=failure,
             guest=self._guest or not config.worker,
             reloader=masters.reloader(config.development),
@@ -128,15 +125,16 @@ class LocalRoute:
 
         Returns None if that fails, because the connection is optional.
         """
-        if green.patcher():  # greenlets don't compete for the GIL, and their sockets ignore the kernel's timeouts
+        if green.patcher():  # Greenlets don't compete for the GIL, and their sockets ignore the kernel's timeouts.
             return None
         try:
-            sock = connect(Path(self._config.data_dir), patience=0.0)  # a session that waits here lets no request time out
+            # The session must not wait here, because no request could time out meanwhile.
+            sock = connect(Path(self._config.data_dir), patience=0.0)
         except (OSError, StorageError, Unreachable):
             return None
         if sock is None:
             return None
-        return DirectConnection(sock, self._session.closed, self._has_cache, self._has_classes, self._has_short_state)
+        return DirectConnection(sock, self._session.closed)
 
     def connected(self, attempt: LightFuture[_Greeted]) -> Connection:
         connection, welcome, direct = attempt.get()
@@ -187,11 +185,12 @@ class LocalRoute:
         requests = self._session.requests
         if requests.direct is not None:
             requests.direct.expire()
-        if requests.flowing and (requests.direct is None or requests.direct.closed):  # a signal handler may have interrupted a request
+        # The direct connection closes if a signal handler interrupts a request.
+        if requests.flowing and (requests.direct is None or requests.direct.closed):
             requests.direct = self._connect_directly()
 
     def release(self) -> bool:
-        return True  # the node does it when the connection ends
+        return True  # The node releases this process's items when the connection ends.
 
     def detach(self, connection: Connection) -> None:
         """If this is the node's last process, wait until the node has stopped."""
@@ -211,7 +210,8 @@ def replacing(directory: Path) -> Iterator[None]:
     The service can't start another node during the `with` block. Afterwards, it uses whichever node is running.
     """
     with contextlib.ExitStack() as stack:
-        with contextlib.suppress(OSError, CoterieError):  # there is none, something else runs it, or the start will report the problem
+        # There may be no node, or something else may run it. The start reports any other problem.
+        with contextlib.suppress(OSError, CoterieError):
             stack.callback(unlock, lock_directory(directory))
             ask_node(directory, Restart(), GREET_TIMEOUT)
         yield

@@ -16,9 +16,10 @@ from typing import Any, Final, NamedTuple
 from coterie.actors.host_process import forks, frame_names, preloading
 from coterie.actors.host_process.frames import frames_of, variables_of
 
-MASTER_PATIENCE: Final = 3.0  # seconds for a master to react to a signal
-POLL: Final = 0.02  # seconds
-INITS: Final = frozenset({"tini", "docker-init", "dumb-init", "catatonit", "podman-init"})  # these end with their only child
+MASTER_PATIENCE: Final = 3.0  # A master has this many seconds to react to a signal.
+POLL: Final = 0.02  # The master's sockets are checked at this interval, in seconds.
+# These init programs end when their only child ends.
+INITS: Final = frozenset({"tini", "docker-init", "dumb-init", "catatonit", "podman-init"})
 
 
 class _Gunicorn(NamedTuple):
@@ -35,12 +36,12 @@ class _Gunicorn(NamedTuple):
 
 
 _gunicorn: _Gunicorn | None = None
-_uvicorn: Any = None  # the server, once it has shut down
+_uvicorn: Any = None  # This is uvicorn's server, once it has shut down.
 
 
 def notice() -> None:
     """Remember gunicorn's objects, which are not on the stack when the process ends."""
-    global _gunicorn  # noqa: PLW0603 - a fact about the process
+    global _gunicorn  # noqa: PLW0603 - The value belongs to the whole process.
     if _gunicorn is not None and _gunicorn.worker is not None:
         return
     if "gunicorn.arbiter" not in sys.modules:
@@ -53,7 +54,7 @@ def notice() -> None:
         worker = variables.get("worker") if frame.f_code.co_name == "spawn_worker" else None
         listeners: frozenset[str] = frozenset()
         with contextlib.suppress(OSError):
-            if worker is not None and not worker.cfg.reuse_port:  # with that setting, the master has none
+            if worker is not None and not worker.cfg.reuse_port:  # With `reuse_port`, the master has no listening sockets.
                 listeners = frozenset(f"socket:[{os.fstat(sock.fileno()).st_ino}]" for sock in worker.sockets)
         _gunicorn = _Gunicorn(variables.get("self"), worker, listeners)
         if worker is not None:
@@ -62,7 +63,7 @@ def notice() -> None:
 
 def uvicorn_has_stopped(server: object) -> None:
     """Remember the server, which knows whether a signal has stopped it."""
-    global _uvicorn  # noqa: PLW0603 - a fact about the process
+    global _uvicorn  # noqa: PLW0603 - The value belongs to the whole process.
     _uvicorn = server
 
 
@@ -90,11 +91,11 @@ def reloader(development: bool) -> int:
     """Return the id of the process that starts the next one after this one, or 0."""
     if pid := master():
         return pid
-    if preloading.in_master():  # it disconnects before its workers connect
+    if preloading.in_master():  # A preloading master disconnects before its workers connect.
         return os.getpid()
-    if development and (pid := _spawner()):  # hypercorn, granian
+    if development and (pid := _spawner()):  # This branch covers hypercorn and granian.
         return pid
-    return os.getppid() if _is_reloaded() and os.getppid() > 1 else 0  # process 1 may have adopted this one
+    return os.getppid() if _is_reloaded() and os.getppid() > 1 else 0  # Process 1 doesn't count, because it may have adopted this process.
 
 
 def _is_reloaded() -> bool:
@@ -119,9 +120,9 @@ def master_stops(pid: int) -> bool:
     if pid == os.getpid():
         return True
     listeners = _gunicorn.listeners if _gunicorn is not None else frozenset()
-    if _still_listens(pid, listeners) is False:  # also if the signal came while this worker was being recycled
+    if _still_listens(pid, listeners) is False:  # This check works even if the signal came while this worker was being recycled.
         return True
-    if _ends_by_itself() or _has_younger_sibling(pid):  # a reload starts the new workers first
+    if _ends_by_itself() or _has_younger_sibling(pid):  # A younger sibling indicates a reload, which starts the new workers first.
         return False
     # Either the master has got the same signal just now, or only this worker has: after a timeout, or from an operator.
     until = time.monotonic() + MASTER_PATIENCE
@@ -163,9 +164,9 @@ def _still_listens(pid: int, listeners: frozenset[str]) -> bool | None:
     held = set()
     try:
         for descriptor in Path(f"/proc/{pid}/fd").iterdir():
-            with contextlib.suppress(FileNotFoundError):  # it has just been closed
+            with contextlib.suppress(FileNotFoundError):  # The descriptor may have just been closed.
                 held.add(str(descriptor.readlink()))
-    except OSError:  # the master has another user, or this is not Linux
+    except OSError:  # The master belongs to another user, or the system is not Linux.
         return None
     return bool(listeners & held)
 
@@ -188,7 +189,7 @@ def _has_younger_sibling(parent: int) -> bool:
     except OSError:
         return False
     for entry in Path("/proc").glob("[0-9]*"):
-        with contextlib.suppress(OSError, IndexError):  # it has just ended
+        with contextlib.suppress(OSError, IndexError):  # The process may have just ended.
             other = _stat(int(entry.name))
             # As process 1, the master adopts the node, which has a session of its own.
             if (other.parent, other.session) == (parent, own.session) and other.state != "Z" and other.birth > own.birth:

@@ -16,14 +16,14 @@ from typing import Final, NamedTuple, Never
 import attrs
 import pykka
 
-from coterie.actors.errors import AccessDenied, CoterieError, HandlerFailed, InvalidRequest, Overloaded, VersionMismatch
+from coterie.actors.errors import AccessDenied, CoterieError, HandlerFailed, InvalidRequest, Overloaded
 from coterie.actors.handler import ObjectHandler
 from coterie.actors.handler_messages import BeginRecords, Deliver, Delivered, RestoreCommands
 from coterie.actors.handler_registration import complete
 from coterie.actors.messages import RegisterHandler
 from coterie.actors.runtime import LATER, LightFuture, Ref
 from coterie.actors.state_file import StateFile
-from coterie.mesh.broadcasts.messages import EVERY_NAME, NAMES_AT_ONCE, Listen, LiveMessage, LiveMissed, Receiver, StopListening, too_old
+from coterie.mesh.broadcasts.messages import EVERY_NAME, NAMES_AT_ONCE, Listen, LiveMessage, LiveMissed, Receiver, StopListening
 from coterie.node.ipc.connection import Connection
 from coterie.node.ipc.messages import (
     CallHandler,
@@ -37,10 +37,10 @@ from coterie.state.messages import MapChanges, MapsConfirmed, StopWatch, TaskCha
 from coterie.transport.logs import Log
 
 LOG: Final = Log("coterie.cluster")
-CONFIRM_TIMEOUT: Final = 10.0  # seconds; the node itself waits less
+CONFIRM_TIMEOUT: Final = 10.0  # A confirmation may take this many seconds. The node itself waits less long.
 
-Positions = dict[str | None, dict[str, int]]  # {name of a handler: {topic: next record}}
-CurrentConnection = Callable[[], Connection | None]  # returns None while there is no node
+Positions = dict[str | None, dict[str, int]]  # `Positions` maps the name of a handler to its next record in each topic.
+CurrentConnection = Callable[[], Connection | None]  # The function returns None while there is no node.
 
 
 class HandlerEnded(NamedTuple):
@@ -52,7 +52,7 @@ class HandlerEnded(NamedTuple):
     number: int
 
 
-_all: Final[list[weakref.ref[Handlers]]] = []  # a list, because other threads may change it while one copies it
+_all: Final[list[weakref.ref[Handlers]]] = []  # This is a list, because a list can be copied safely while other threads change it.
 
 
 class Handlers:
@@ -71,13 +71,17 @@ class Handlers:
     def __init__(self, connection: CurrentConnection, owner: Ref[HandlerEnded], inherited: Positions, directory: str) -> None:
         self._connection, self._owner, self._directory = connection, owner, directory
         _all.append(weakref.ref(self, _all.remove))
-        self._handlers: dict[int, RegisterHandler] = {}  # by the number that the node uses
+        self._handlers: dict[int, RegisterHandler] = {}  # The key is the number by which the node knows the handler.
         self._last = 0
-        self._seen: dict[int, dict[str, int]] = {}  # {number: {topic: next record}} of handlers for each process
-        self._since: dict[int, float] = {}  # {number: time of the registration} of handlers that no node has called yet
-        self._inherited = inherited  # of handlers that are not registered in this process yet
-        self._delivering: dict[tuple[int, str], LightFuture] = {}  # {(number, topic): the answer to the latest `Deliver`}, if `moves`
-        self._failed: set[tuple[int, str]] = set()  # those whose next record may have become a dead letter
+        # For handlers with `each="process"`, this maps the handler's number to its next record in each topic.
+        self._seen: dict[int, dict[str, int]] = {}
+        # This maps the number of each handler that no node has called yet to the time of its registration.
+        self._since: dict[int, float] = {}
+        self._inherited = inherited  # These are the inherited positions of handlers that this process has not registered yet.
+        # If `moves` is true, this maps a handler's number and a topic to the answer to the latest `Deliver`.
+        self._delivering: dict[tuple[int, str], LightFuture] = {}
+        # For these pairs of handler number and topic, the next record may have become a dead letter.
+        self._failed: set[tuple[int, str]] = set()
         self.moves, self.clock_ahead = False, 0.0
 
     def register(self, message: RegisterHandler, answer: LightFuture) -> None:
@@ -98,7 +102,8 @@ class Handlers:
         self._handlers[self._last], self._since[self._last] = message, time.time()
         seen = self._inherited.pop(message.name, None)
         if seen is not None and message.ref.actor_class is ObjectHandler:
-            self._seen[self._last] = dict(seen)  # its memory has the earlier records, and lacks the later ones
+            # The inherited object has processed the records before these positions, but not the later ones.
+            self._seen[self._last] = dict(seen)
         if (connection := self._connection()) is not None:
             self._offer(connection, self._last, answer)
         else:
@@ -137,7 +142,8 @@ class Handlers:
         """Offer all handlers to a new node. Returns the futures of its answers."""
         answers = [LightFuture() for _ in self._handlers]
         for number, answer in zip(self._handlers, answers, strict=True):
-            self._offer(connection, number, answer, self._since.get(number))  # no earlier node may have stored where it begins
+            # The time of registration is sent along, in case no earlier node has stored where the handler begins.
+            self._offer(connection, number, answer, self._since.get(number))
         return answers
 
     def _offer(self, connection: Connection, number: int, answer: LightFuture, since: float | None = None) -> None:
@@ -145,9 +151,6 @@ class Handlers:
         support = getattr(handler.ref.actor, "command_support", None)
         seen = dict(self._seen[number]) if number in self._seen else None
         since = None if since is None else since + self.clock_ahead
-        if handler.each not in ("node", "process") and not self.moves:
-            answer, caller = LightFuture(), answer
-            answer.on_done(partial(_explain_refusal, answer, caller))
         connection.ask(OfferHandler(number, attrs.evolve(handler, ref=None, seen=seen, since=since), support), answer)
 
     def actors(self) -> list[pykka.ActorRef[pykka.Actor]]:
@@ -183,13 +186,13 @@ class Handlers:
         elif isinstance(call, BeginRecords):
             seen = self._seen.setdefault(message.number, {})
             for topic, cursor in call.cursors.items():
-                seen[topic] = max(cursor, seen.get(topic, 0))  # the handler may have got records already
+                seen[topic] = max(cursor, seen.get(topic, 0))  # The handler may have got records already.
         elif isinstance(call, Deliver) and handler.each == "process" and self.moves:
             self._deliver_in_turn(message.number, handler, call, reply)
             return LATER
         elif isinstance(call, Deliver) and handler.each == "process":
             reply.on_done(partial(self._note_position, message.number, call, reply))
-        handler.ref.ask_for(call, reply)  # if the actor has stopped, the reply is an ActorDeadError
+        handler.ref.ask_for(call, reply)  # If the actor has stopped, the reply is an ActorDeadError.
         return LATER
 
     def _deliver_in_turn(self, number: int, handler: RegisterHandler, call: Deliver, reply: LightFuture) -> None:
@@ -227,13 +230,6 @@ class Handlers:
         self._seen.setdefault(number, {})[call.topic] = call.first_seq + Delivered.of(answer).count
 
 
-def _explain_refusal(answer: LightFuture, caller: LightFuture) -> None:
-    if isinstance(answer.error, InvalidRequest):  # this process has checked the registration
-        caller.fail(InvalidRequest('each="cluster" needs version 0.2.0, and the node of this host is older; restart it with this version'))
-    else:
-        answer.pass_to(caller)
-
-
 class _Confirmation:
     """The `LeadershipCheck` of a write, which asks the node."""
 
@@ -254,12 +250,12 @@ class Watches:
 
     def __init__(self, connection: CurrentConnection) -> None:
         self._connection = connection
-        self._watches: dict[int, WatchMap | WatchOwned] = {}  # by the number that the node uses
-        self._revisions: dict[int, int] = {}  # {number: the revision that the receiver of a map has reached}
-        self._numbers: dict[int, list[int]] = {}  # by the id of the receiver
-        self._heard: set[int] = set()  # the watches of maps for which the current node has sent changes
+        self._watches: dict[int, WatchMap | WatchOwned] = {}  # The key is the number by which the node knows the watch.
+        self._revisions: dict[int, int] = {}  # This maps the number of a map's watch to the revision that its receiver has reached.
+        self._numbers: dict[int, list[int]] = {}  # This maps the `id` of a receiver to the numbers of its watches.
+        self._heard: set[int] = set()  # The current node has sent changes for the map watches with these numbers.
         self._holders: list[Ref[Never]] = []
-        self.moves = False  # see `Handlers`
+        self.moves = False  # This flag means the same as `Handlers.moves`.
         self._last = 0
 
     def update(self, message: WatchMap | WatchOwned | StopWatch) -> bool:
@@ -309,7 +305,7 @@ class Watches:
         """
         connection.ask(CloseWatch(number), LightFuture())
         connection.ask(OpenWatch(number, attrs.evolve(watch, ref=None, reopens=True)), LightFuture())
-        if number not in self._watches:  # it was closed meanwhile
+        if number not in self._watches:  # The watch was closed meanwhile.
             connection.ask(CloseWatch(number), LightFuture())
 
     def forget_revisions(self) -> None:
@@ -334,7 +330,7 @@ class Watches:
         """
         watch = self._watches.get(message.number)
         if watch is None:
-            return None  # `CloseWatch` is on its way
+            return None  # The watch is closed, and `CloseWatch` is on its way to the node.
         changes = message.message
         if self.moves and isinstance(changes, MapsConfirmed) and isinstance(watch, WatchMap):
             self._advance(watch.group, changes)
@@ -367,8 +363,8 @@ class Listeners:
 
     def __init__(self, node: str, request: Callable[[object, LightFuture], None]) -> None:
         self._node, self._request = node, request
-        self._receivers: dict[str, tuple[Receiver, ...]] = {}  # by name
-        self._accepted: set[str] = set()  # by some node. The requests for the others are still under way
+        self._receivers: dict[str, tuple[Receiver, ...]] = {}  # The key is the name of the broadcast.
+        self._accepted: set[str] = set()  # Some node has accepted these names. The requests for the other names are still under way.
         self._turns = itertools.count()
 
     def update(self, message: Listen | StopListening, reply: LightFuture) -> None:
@@ -406,18 +402,17 @@ class Listeners:
 
     def _resumed(self, names: tuple[str, ...], answer: LightFuture[None]) -> None:
         """Report the end of a gap, so that a listener that reloads now misses nothing."""
-        if isinstance(answer.error, VersionMismatch):
-            self.end(too_old(self._node))
-        elif isinstance(answer.error, (AccessDenied, Overloaded, InvalidRequest)):
+        if isinstance(answer.error, (AccessDenied, Overloaded, InvalidRequest)):
             self.end(answer.error)
-        else:  # after any other error, the next node gets the names
+        else:  # After any other error, the names are sent again to the next node.
             self.call(LiveMissed(dict.fromkeys(names, 1)))
 
     def call(self, message: LiveMessage | LiveMissed) -> None:
         """Pass a message of the node on."""
         if isinstance(message, LiveMessage):
             takers = message.takers(self._receivers.get(message.name, ()), self._turns)
-            for receiver in takers if takers or message.sender else self._all():  # the one that has just left may still take it
+            # A receiver that has just stopped listening may still take the message.
+            for receiver in takers if takers or message.sender else self._all():
                 receiver.deliver(message)
             return
         for name, count in message.counts.items():

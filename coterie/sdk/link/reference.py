@@ -37,7 +37,7 @@ from coterie.sdk.link.requests import GRACE, Send, no_answer, timeout_of
 from coterie.sdk.link.session import Registration, Route, Session, SessionMessage
 from coterie.sdk.link.users import is_other_user
 
-NAME: Final = "client"  # in the names of threads and loggers, unless the configuration has a `node_id`
+NAME: Final = "client"  # Threads and loggers use this name, unless the configuration has a `node_id`.
 
 
 class SharedRef(pykka.ActorRef[Session]):
@@ -54,7 +54,7 @@ class SharedRef(pykka.ActorRef[Session]):
         self._config = with_absolute_paths(config)
         self.node = config.node_id
         self._lock = forks.ProcessLock()
-        self._parent: Session | None = None  # in a child, the parent's session, until the child has its own
+        self._parent: Session | None = None  # A forked child keeps its parent's session here until it has its own.
         self._open(Session.start(self._config, self._route))
         try:
             self._node.actor.started.get()
@@ -71,7 +71,7 @@ class SharedRef(pykka.ActorRef[Session]):
     def _open_in_child(self) -> None:
         parent, self._parent = self._parent, None
         route, inherited = (parent.route.for_child, parent.handlers.positions()) if parent is not None else (self._route, None)
-        if is_other_user(self._config):  # a server's master runs as root, and its workers don't
+        if is_other_user(self._config):  # The user can change with a fork: a server's master may run as root, while its workers don't.
             route = self._route = _remote_route
         self._open(Session.start(self._config, route, forked=True, inherited=inherited))
 
@@ -79,7 +79,8 @@ class SharedRef(pykka.ActorRef[Session]):
         """Return the session of this process."""
         forks.notice()
         if self._forked:
-            forks.end_if_inherited()  # not halfway through opening, which would lose the positions of the handlers
+            # An inherited thread ends here, because ending halfway through the opening would lose the positions of the handlers.
+            forks.end_if_inherited()
             with self._lock():
                 if self._forked:
                     self._open_in_child()
@@ -125,7 +126,7 @@ class SharedRef(pykka.ActorRef[Session]):
         except pykka.Timeout:
             raise no_answer(message, timeout) from None
         finally:
-            del future  # the traceback of its error refers to this frame, which would keep the message in memory
+            del future  # The traceback of the future's error refers to this frame. That cycle would keep the message in memory.
 
     def ask_promptly(self, message: object) -> LightFuture:
         """Begin a request from this thread. See `prompt_asker`."""
@@ -181,7 +182,7 @@ class SharedRef(pykka.ActorRef[Session]):
         self.release()
         if not self._forked:
             return self._node.stop(block=block, timeout=timeout)
-        return False if block else succeeded(False)  # this process has not used the node
+        return False if block else succeeded(False)  # This process has not used the node.
 
     def pause(self) -> None:
         """End the session and its threads. The next use continues as in a forked child."""
@@ -212,7 +213,7 @@ class SharedRef(pykka.ActorRef[Session]):
         """The waits of this process in the current outage."""
         try:
             return self._current().outage
-        except pykka.ActorDeadError:  # the caller's request reports that
+        except pykka.ActorDeadError:  # The caller's request reports that the session has stopped.
             return Outage()
 
     def reconnect(self) -> None:

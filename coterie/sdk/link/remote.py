@@ -36,10 +36,10 @@ from coterie.transport.addresses import Address
 if TYPE_CHECKING:
     from coterie.transport.tls import Tls
 
-TICK: Final = HEARTBEAT / 4  # seconds between checks of a suspect node
-PAUSE: Final = 0.25  # mean seconds between two searches for a node, at first
+TICK: Final = HEARTBEAT / 4  # A suspect node is checked at this interval, in seconds.
+PAUSE: Final = 0.25  # At first, two searches for a node are this many seconds apart on average.
 LONGEST_PAUSE: Final = 2.0
-RELEASE_TIMEOUT: Final = 3.0  # seconds to give up this client's items; otherwise they end with their leases
+RELEASE_TIMEOUT: Final = 3.0  # The client has this many seconds to release its items. Otherwise they end with their leases.
 
 
 class RemoteRoute:
@@ -51,22 +51,22 @@ class RemoteRoute:
     def __init__(self, session: Session) -> None:
         self._session, config = session, session.config
         session.process += CLIENT_MARK + re.sub(r"[^\w.-]", "", socket.gethostname(), flags=re.ASCII)[:64]
-        open_tls: Callable[[], Tls | None] = partial(open_client_tls, config)  # reads certificate files again for each search
+        open_tls: Callable[[], Tls | None] = partial(open_client_tls, config)  # Each search reads the certificate files again.
         if config.tls_from_secret:
-            open_tls = cache(open_tls)  # it renews itself
+            open_tls = cache(open_tls)  # A certificate that derives from the secret renews itself.
         directory = config.data_dir and os.path.realpath(config.data_dir)
         self._dialler = Dialler(
             config.hosts, session.process, open_tls, partial(client_token, config), self._respond, session.closed, directory
         )
-        self._alone_since = time.monotonic()  # when the search for a node began
-        self._found: Found | None = None  # the latest node, also after its connection has ended
-        self._history = "", ""  # the two parts of `ClientWelcome.history`
-        self._better: Address | None = None  # a node that has welcomed this client while its own was of no use
-        self._gave_up = False  # whether `release` has failed. The stop that follows must not wait again
-        self._serving = True  # what the node's last heartbeat has said
-        self._scouting: LightFuture | None = None  # the search for a better node
+        self._alone_since = time.monotonic()  # The search for a node began at this monotonic time.
+        self._found: Found | None = None  # This is the latest node, even after its connection has ended.
+        self._history = "", ""  # These are the two parts of `ClientWelcome.history`, which identify the cluster and its restores.
+        self._better: Address | None = None  # The node at this address has welcomed the client while the current node was unusable.
+        self._gave_up = False  # This is true once `release` has failed. The stop that follows must not wait again.
+        self._serving = True  # This is true if the node's latest heartbeat said that it serves requests.
+        self._scouting: LightFuture | None = None  # This future stands for the current search for a better node.
         self._beat_at = self._scout_at = self._connected_at = -math.inf
-        self._tick_at = math.inf  # by `runtime.clock`
+        self._tick_at = math.inf  # The next tick is due at this time of `runtime.clock`.
 
     def for_child(self, session: Session) -> RemoteRoute:
         return RemoteRoute(session)
@@ -101,7 +101,7 @@ class RemoteRoute:
         session, found = self._session, attempt.get()
         before, self._found, welcome = self._found, found, found.welcome
         cluster, _, restores = welcome.history.partition("/")
-        known, self._history = self._history, (cluster or self._history[0], restores)  # a member outside the quorum knows no id
+        known, self._history = self._history, (cluster or self._history[0], restores)  # A member outside the quorum knows no id.
         if before is not None and (known[0] or self._history[0], known[1]) != self._history:
             self._session.log.warning("the cluster was restored or replaced; maps load again, and functions get all retained records again")
             session.handlers.forget_positions()
@@ -126,7 +126,8 @@ class RemoteRoute:
             self._serving, requests.last_command = message.serving, max(requests.last_command, message.index)
             return None
         if isinstance(message, Leaving) and (connection := requests.latest) is not None:
-            reply.on_done(lambda: session.when_done(reply, lambda _: connection.close()))  # the node may wait for other clients
+            # The client closes the connection itself, because the node may keep waiting for other clients.
+            reply.on_done(lambda: session.when_done(reply, lambda _: connection.close()))
         return session.respond(message, reply)
 
     @property
@@ -142,7 +143,7 @@ class RemoteRoute:
             self._beat_at = now + HEARTBEAT - TICK / 2
             found.connection.send_encoded(b"")
         self._tick_at = now + (TICK if self._suspect(OVERDUE - HEARTBEAT) else HEARTBEAT - TICK / 2)
-        if late > OVERDUE:  # this process was paused, and has not read its socket yet
+        if late > OVERDUE:  # This process was paused, and has not read its socket yet.
             return
         if silent > SILENCE:
             found.connection.close()

@@ -51,13 +51,14 @@ from coterie.node.ipc.messages import (
 from coterie.state.messages import FetchMessages, StateCommand, StateRead
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 
-GRACE: Final = 1.0  # seconds that a blocking `ask` waits beyond the request's deadline, so that the typed error arrives first
-MAX_UNSENT: Final = 256 << 20  # bytes of requests that the node has not taken yet
-AGE_INTERVAL: Final = 1.0  # seconds between checks for requests that the node does not answer
-TRACER_INTERVAL: Final = 0.5  # seconds between checks for a tracer provider
-ANSWER_PATIENCE: Final = 1.0  # seconds to wait for answers before this process stops using the node
+GRACE: Final = 1.0  # A blocking `ask` waits this many seconds beyond the request's deadline, so that the typed error arrives first.
+MAX_UNSENT: Final = 256 << 20  # Requests that the node has not taken yet may total this many bytes.
+AGE_INTERVAL: Final = 1.0  # This many seconds pass between checks for requests that the node does not answer.
+TRACER_INTERVAL: Final = 0.5  # This many seconds pass between checks for a tracer provider.
+ANSWER_PATIENCE: Final = 1.0  # This process waits this many seconds for open answers before it stops using the node.
 
-Send = Callable[[object, LightFuture], object]  # begins a request on the shared connection, given the future of its answer
+# A `Send` begins a request on the shared connection. Its second argument is the future of the answer.
+Send = Callable[[object, LightFuture], object]
 
 
 class _Waiting(NamedTuple):
@@ -75,7 +76,7 @@ class _Waiting(NamedTuple):
     size: int
 
 
-# Errors which say that a request had no effect. The last two come from a node that has failed.
+# These errors say that a request had no effect. The last two come from a node that has failed.
 _REFUSALS: Final = (
     NotLeader,
     NoQuorum,
@@ -112,19 +113,21 @@ class Requests:
         self._owner, self._wording, self._request_timeout, self._moves = owner, wording, request_timeout, moves
         self.latest: Connection | None = None
         self.direct: DirectConnection | None = None
-        self._connection: Connection | None = None  # `latest`, while its node takes requests
-        self._leaving = False  # whether that node is ending
+        self._connection: Connection | None = None  # This is the same as `latest` while that node takes requests, and None otherwise.
+        self._leaving = False  # This is true while the node of `latest` is ending.
         self._waiting: list[_Waiting] = []
         self._waiting_bytes = 0
-        # Guards the fields above against other threads. Never held while a future is resolved, because its callbacks may send requests.
+        # The lock guards the fields above against other threads.
+        # It is never held while a future is resolved, because the future's callbacks may send requests.
         self._lock = threading.Lock()
         self._tracer_at = 0.0
-        self._traced = False  # whether the node knows that this process has a tracer provider
+        self._traced = False  # This is true once the node knows that this process has a tracer provider.
         self._unheard = Repeats(FAILURES_EVERY)
-        self._failed_tells: dict[str, int] = {}  # {reason: number of failed publishes} that the node doesn't know yet
+        self._failed_tells: dict[str, int] = {}  # This counts, by reason, the failed publishes that are not yet reported to the node.
         self.last_command = 0
-        self._last_applied = 0  # the same for the application's commands
-        self._ages: dict[int, float] = {}  # seconds since the node got a request, by its number
+        # This is the log index of the application's latest command. `last_command` is its counterpart for the shared state.
+        self._last_applied = 0
+        self._ages: dict[int, float] = {}  # This maps the number of each open request to the seconds since the node got it.
 
     @property
     def flowing(self) -> bool:
@@ -172,7 +175,7 @@ class Requests:
         Returns:
             The seconds of `timeout` that are left.
         """
-        traces = self.traces()  # first, because it may send a request
+        traces = self.traces()  # `traces` comes first, because it may send a request itself.
         connection, direct, until = self._connection, self.direct, time.monotonic() + timeout
         if connection is not None and direct is not None and not connection.busy:
             if isinstance(message, Apply):
@@ -190,7 +193,8 @@ class Requests:
         """Keep a request for the next node. The caller holds the lock."""
         sent = not new and not _harmless(_untraced(message))
         request = _Waiting(message, answer, time.monotonic() + self._timeout(message), sent, new, _memory(message))
-        bisect.insort(self._waiting, request, key=lambda each: each.new)  # those of a lost connection are older than the new ones
+        # The requests of a lost connection go first, because they are older than the new requests.
+        bisect.insort(self._waiting, request, key=lambda each: each.new)
         self._waiting_bytes += request.size
 
     def _track(self, command: Apply, answer: LightFuture) -> None:
@@ -207,7 +211,7 @@ class Requests:
 
     def _command_answered(self, shared: bool, answer: LightFuture) -> None:
         if answer.error is None and shared:
-            self.last_command = answer.get().index or self.last_command  # 0: a batch had no effect
+            self.last_command = answer.get().index or self.last_command  # The index is 0 if a batch had no effect.
         elif answer.error is None:
             self._last_applied = answer.get().index
 
@@ -257,18 +261,18 @@ class Requests:
         The application may set one at any time. The node learns of it before the next request.
         """
         now = time.monotonic()
-        if now >= self._tracer_at:  # the check takes longer than the rest of a publish here
+        if now >= self._tracer_at:  # The check is rare, because it takes longer than the rest of a publish in this process.
             self._tracer_at = now + TRACER_INTERVAL
             TRACING.refresh()
         if TRACING.on and not self._traced and (connection := self.latest) is not None:
-            connection.ask(StartTracing(), LightFuture())  # until the answer, no request overtakes it on the direct connection
+            connection.ask(StartTracing(), LightFuture())  # Until the node answers, no request overtakes this one on the direct connection.
             self._traced = True
         return TRACING.on
 
     def _with_context(self, message: object) -> object:
         """Add the current span, so that the node's spans belong to it."""
         context = current_context()
-        # These have no span. Inside `Traced`, an older node would refuse those that it doesn't know with the wrong error.
+        # The node records no span for these requests.
         if context is None or isinstance(message, StateCommand | CacheRead | CacheChange | LiveRequest):
             return message
         return Traced(message, context)
@@ -281,7 +285,7 @@ class Requests:
     def connected(self, connection: Connection) -> None:
         """Note a new connection. Requests keep waiting until `send_waiting`."""
         self.latest, self._traced, self._tracer_at, self._ages = connection, False, 0.0, {}
-        self.traces()  # also for a process that sends no requests
+        self.traces()  # The node must learn of the tracer provider even if this process sends no requests.
 
     def send_waiting(self, connection: Connection) -> None:
         """Send the waiting requests, and then use the connection for new ones."""
@@ -297,7 +301,7 @@ class Requests:
                 answer, inner = request.answer, _untraced(request.message)
                 if request.new and isinstance(inner, StateCommand) and not inner.again:
                     inner.after = self.last_command
-                # The node keeps the outcome of a `StateCommand` open itself. An older node may refuse a `StateBatch`.
+                # The node keeps the outcome of a `StateCommand` open itself. A node may refuse a `StateBatch` of a later format.
                 if request.sent and inner.__class__ is not StateCommand:
                     answer = LightFuture()
                     answer.on_done(partial(self._repeated, inner, answer, request.answer))
@@ -314,7 +318,7 @@ class Requests:
         with self._lock:
             if connection is self.latest:
                 self._connection, self.latest, self._leaving = None, None, False
-                self.last_command = self._last_applied = 0  # the next node may have a shorter log, from a backup
+                self.last_command = self._last_applied = 0  # The next node may have a shorter log, from a backup.
             for message, answer in unanswered:
                 request = _untraced(message)
                 if isinstance(request, Apply):
@@ -323,11 +327,11 @@ class Requests:
                     self._keep(message, answer, new=False)
                 else:
                     failed.append((request, answer))
-        if self._connection is not None:  # another one, since this message came late
+        if self._connection is not None:  # The loss was reported late, and another connection is already open.
             self.send_waiting(self._connection)
         for request, answer in failed:
             if isinstance(request, (OfferHandler, OpenWatch, CloseWatch)):
-                answer.set(True)  # the next node gets the current handlers and watches anyway
+                answer.set(True)  # The next node gets the current handlers and watches anyway.
             else:
                 answer.fail(self.unknown_outcome(request))
 

@@ -49,12 +49,14 @@ from coterie.sdk.link.requests import AGE_INTERVAL, Requests
 from coterie.state.messages import StopWatch, WatchMap, WatchOwned
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 
-MAX_EVENTS: Final = 1 << 20  # events that may wait for the callbacks
-EXPIRE_INTERVAL: Final = 0.2  # seconds between checks for requests that have waited too long for a node
-HANDLER_TIMEOUT: Final = 6.0  # seconds for all handlers and callbacks to stop, since the application's code may never return
+MAX_EVENTS: Final = 1 << 20  # At most this many events may wait for the callbacks.
+EXPIRE_INTERVAL: Final = 0.2  # This many seconds pass between checks for requests that have waited too long for a node.
+# All handlers and callbacks must stop within this many seconds, because the application's code may never return.
+HANDLER_TIMEOUT: Final = 6.0
 
-_sessions: Final[list[weakref.ref[Session]]] = []  # a list, because other threads may change it while one copies it
-_unwelcomed: Final[set[Path]] = set()  # data directories whose node has not welcomed the latest session, even if that has stopped
+_sessions: Final[list[weakref.ref[Session]]] = []  # This is a list, because a list can be copied safely while other threads change it.
+# The nodes of these data directories have not welcomed the latest session. An entry stays even if that session has stopped.
+_unwelcomed: Final[set[Path]] = set()
 _first_greeting: Final = BlockVariable[float]("coterie_first_greeting")
 
 
@@ -114,7 +116,7 @@ class _Reconnect(NamedTuple):
     """End the pause between two attempts to connect."""
 
 
-# Requests that name an actor of this process. The session keeps them, and repeats them to each new node.
+# These requests name an actor of this process. The session keeps them, and repeats them to each new node.
 Registration = RegisterHandler | Subscribe | WatchMap | WatchOwned | StopWatch | Listen | StopListening
 SessionMessage = Registration | _Lost | _Reconnect | HandlerEnded
 
@@ -139,13 +141,13 @@ class Session(Actor[SessionMessage]):
 
     def __init__(self, config: Config, route: Callable[[Session], Route], forked: bool = False, inherited: Positions | None = None) -> None:
         self.config, self.forked = config, forked
-        # Names this process as an owner of locks and runs, even across restarts of the node.
+        # This id names the process as an owner of locks and runs, even across restarts of the node.
         self.process = f"{os.getpid()}-{secrets.token_hex(6)}"
         self.route = route(self)
         self.concern = self.route.concern  # type: ignore[misc]
         super().__init__(config.node_id, self._note_crash)
-        self._own_error: BaseException | None = None  # with which this actor has ended
-        self.ended = LightFuture[BaseException | None]()  # see `Link`
+        self._own_error: BaseException | None = None  # This is the error with which the session's own actor has ended.
+        self.ended = LightFuture[BaseException | None]()  # `Link.ended` describes this future.
         self.started = LightFuture()
         self.addresses: dict[str, str] = {}
         self.own_actors: list[Ref[Never]] = []
@@ -159,13 +161,14 @@ class Session(Actor[SessionMessage]):
         self.watches = Watches(lambda: requests.latest)
         self.listeners = Listeners(self.node, requests.request)
         self.handlers.moves = self.watches.moves = self.route.moves
-        self._events_came = False  # since the last check for missed events
-        self._missed = 0  # missed events that were already reported to the node
+        self._events_came = False  # This is true if events have arrived since the last check for missed events.
+        self._missed = 0  # This many missed events are already reported to the node.
         self._unreached = Repeats(FAILURES_EVERY)
-        self._attempt: LightFuture | None = None  # to connect
-        self._failure: BaseException | None = None  # of the last attempt to connect
+        self._attempt: LightFuture | None = None  # This future stands for the current attempt to connect.
+        self._failure: BaseException | None = None  # This is the error of the latest attempt to connect.
         self._connect_at = math.inf
-        self._check_at = self._age_at = 0.0  # when to check requests that wait here, and those that the node has
+        # The session checks its waiting requests at `_check_at`, and the requests that the node has at `_age_at`.
+        self._check_at = self._age_at = 0.0
 
     def on_start(self) -> None:
         _sessions.append(weakref.ref(self, _sessions.remove))
@@ -235,7 +238,7 @@ class Session(Actor[SessionMessage]):
         if isinstance(message, (Listen, StopListening)):
             self.listeners.update(message, self.reply_to or LightFuture())
             return LATER
-        return self._events.ask(message)  # Subscribe
+        return self._events.ask(message)  # The only remaining kind of message is `Subscribe`.
 
     def flush(self) -> None:
         # Other threads add requests without a message to this actor.
@@ -297,13 +300,15 @@ class Session(Actor[SessionMessage]):
         self.watches.open_all(connection)
         self.listeners.listen_again(connection)
         registered = self.handlers.offer_all(connection)
-        if self.forked and not self.started.done:  # a child sends requests before its handlers have started
+        # A forked child sends requests before its handlers have started, so those requests wait for the start.
+        if self.forked and not self.started.done:
             registered.append(self.started)
-        if registered:  # the node can't answer some requests without the handlers, and a new one would miss the records
+        # Requests wait for the handlers. The node can't answer some requests without them, and a new handler would miss the records.
+        if registered:
             self.when_done(gather(registered), lambda _: self.requests.send_waiting(connection))
         else:
             self.requests.send_waiting(connection)
-        if connection.closed:  # its `_Lost` may have arrived before this
+        if connection.closed:  # The connection's `_Lost` message may have arrived before this method ran.
             self.ref.send(_Lost(connection, ()))
         if not self.started.done:
             self._start_handlers()
@@ -358,7 +363,7 @@ class Session(Actor[SessionMessage]):
         if isinstance(message, CallWatch):
             return self.watches.call(message, reply)
         if isinstance(message, Leaving):
-            if self.config.data_dir:  # no other node can take its place
+            if self.config.data_dir:  # No other node can replace the node of a data directory, so this process expects a restart.
                 self.restarts_until = clock.now() + self.config.request_timeout
             self.outage.answered(clock.now())
             self.requests.hold()

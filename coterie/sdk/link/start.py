@@ -15,18 +15,17 @@ from coterie.actors.disk import address_space, reservation
 from coterie.actors.disk.node_id import with_node_id
 from coterie.actors.disk.os_errors import storage_errors
 from coterie.actors.errors import ConfigError, CoterieError, Unreachable
-from coterie.actors.host_process import forks, frozen_time, green, late_threads
+from coterie.actors.host_process import forks, frozen_time, green
 from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.messages import GetFailure, Status
 from coterie.sdk.link import Link, child_role, innermost, users
 
-RETRY_PAUSE: Final = 0.1  # seconds
-SILENCE: Final = 0.25  # seconds without an answer after which a node may hang
+RETRY_PAUSE: Final = 0.1  # A child waits this many seconds between two attempts to connect.
+SILENCE: Final = 0.25  # A node that gives no answer for this many seconds may be hanging.
 
 
 def open_link(config: Config) -> Link:
     """Start a node or connect to one. See `ClusterSupervisor.start`."""
-    late_threads.allow_if_ended()
     frozen_time.keep_real_clocks()
     config = development.apart_from_tests(config)
     client = config.is_client or users.is_other_user(config)
@@ -42,7 +41,7 @@ def open_link(config: Config) -> Link:
             f"a node can't run in a thread of this process, because {library} has replaced threads with greenlets, and gRPC and the disk "
             "would block them all; set a data_dir and leave isolation at 'auto', so that the node gets its own process",
         )
-    guest = not config.node_id and not config.hosts  # it has no settings with which a node could start
+    guest = not config.node_id and not config.hosts  # A guest has no settings with which a node could start.
     if guest:
         config = attrs.evolve(config, node_id=_running_node(config))
     elif not client:
@@ -71,14 +70,15 @@ def awaits_node(config: Config) -> bool:
     """Return whether `open_link` needs a node that is silent or started elsewhere."""
     if config.is_client or users.is_other_user(config):
         return True
-    if config.runs_in_thread or development.apart_from_tests(config) is not config:  # only this thread's stack shows a test
+    # Only the stack of the calling thread shows whether a test is running.
+    if config.runs_in_thread or development.apart_from_tests(config) is not config:
         return False
     frozen_time.keep_real_clocks()
     with IMPORTING:
         from coterie.sdk.link.asking import ask_node
     directory = Path(config.data_dir)
     silent_at = time.monotonic() + SILENCE
-    with contextlib.suppress(CoterieError, OSError):  # `open_link` reports these
+    with contextlib.suppress(CoterieError, OSError):  # `open_link` reports these errors.
         try:
             ask_node(directory, GetFailure(), SILENCE)
         except Unreachable:
@@ -110,7 +110,7 @@ def _connect_child(config: Config) -> Link:
     while True:
         try:
             return SharedRef(attrs.evolve(config, node_id=config.node_id or _running_node(config)), guest=True)
-        except Unreachable:  # the worker may be starting the next node
+        except Unreachable:  # The worker may be starting the next node.
             if time.monotonic() >= until:
                 raise
         time.sleep(RETRY_PAUSE)

@@ -19,7 +19,7 @@ from coterie.actors.errors import StorageError
 from coterie.actors.host_process import frames
 from coterie.actors.host_process.imports import IMPORTING
 
-# A process that one of these has called is the service itself, and no command beside it.
+# A process that runs under one of these modules is the service itself, and not a separate command.
 _SERVICES: Final = (
     *("gunicorn", "uvicorn", "daphne", "hypercorn", "granian", "waitress", "django.core.management.commands.runserver"),
     *("celery.bin.worker", "celery.bin.beat", "coterie.cli.worker", "coterie.django.management.commands.coterie_worker"),
@@ -30,7 +30,7 @@ def is_other_user(config: Config) -> bool:
     """Return whether this process must be a client, although it has a `data_dir`."""
     if not config.data_dir or not is_one_host(config.hosts) or config.has_secret or config.tls_enable:
         return False
-    with contextlib.suppress(OSError):  # the start of the node reports it
+    with contextlib.suppress(OSError):  # The start of the node reports this error.
         return _belongs_to_another(Path(config.data_dir).absolute())
     return False
 
@@ -42,7 +42,7 @@ def _belongs_to_another(directory: Path) -> bool:
         return owner != os.geteuid()
     is_foreign = owner not in (os.geteuid(), owners.ROOT)
     if visible != directory:
-        return is_foreign and not _may(os.W_OK, visible)  # the owner's service has yet to start
+        return is_foreign and not _may(os.W_OK, visible)  # The directory is missing, because the owner's service has not started yet.
     if is_foreign and not directory.is_mount():
         return True
     # Any user may run a node on a volume or in a directory of root, so only the content tells.
@@ -62,7 +62,7 @@ def _may(mode: int, path: Path) -> bool:
 
 def protect_service(config: Config) -> None:
     """Raise StorageError if a command of root would lock the service out."""
-    has_service = config.hosts or (config.development and not config.worker)  # in development, a program is its own service
+    has_service = config.hosts or (config.development and not config.worker)  # In development, a program is its own service.
     if not config.data_dir or not has_service:
         return
     if "uwsgi" not in sys.modules and not any(frames.frames_of(*_SERVICES)) and not frames.in_test_runner():

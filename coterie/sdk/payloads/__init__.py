@@ -21,7 +21,6 @@ import msgspec
 
 from coterie.actors.errors import InvalidRequest, UndecodablePayload, describe
 from coterie.actors.runtime.arguments import if_valid
-from coterie.moved import pickled_as_in_0_10
 from coterie.sdk.payloads.comparing import Comparison, Loss, covers, refuse_masked
 from coterie.sdk.payloads.reading import Reader, explain, read_json, reader
 from coterie.sdk.payloads.shapes import ANY, Open, Shape, has_fields, is_model, is_pydantic, own_shape, tag_of, unfrozen
@@ -31,20 +30,20 @@ from coterie.transport.interruptions import raise_if_interrupted
 from coterie.transport.logs import Log
 from coterie.transport.text_files import exact_text
 
-_BYTE_ORDER_MARKS: Final = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 __all__ = ["class_name", "decoder", "encode", "encode_for", "encoder", "encoder_of_class", "name_of"]
 
 Encoder = Callable[[Any], bytes]
 
+# A record begins with one of these marks if it is a Windows file that was published unchanged.
+_BYTE_ORDER_MARKS: Final = (codecs.BOM_UTF8[:2], codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 _BYTES: Final = (bytes, bytearray, memoryview)
-_LEAVES: Final[frozenset[type]] = JSON_LEAVES | {dt.datetime, dt.date, uuid.UUID, Decimal}  # untyped values that need no check
+_LEAVES: Final[frozenset[type]] = JSON_LEAVES | {dt.datetime, dt.date, uuid.UUID, Decimal}  # Untyped values of these classes need no check.
 COLLECTIONS: Final = (list, tuple, set, frozenset)
-_MAX_CLASSES: Final = 4096  # an application may create classes without end
+_MAX_CLASSES: Final = 4096  # The cache of encoders is bounded, because an application may keep creating classes.
 _log: Final = Log("coterie.payloads")
 _by_class: Final[dict[type, Encoder]] = {}
 
 
-@pickled_as_in_0_10
 class _UndefinedName(InvalidRequest, NameError):
     """A type names an unknown class. To try again later, catch NameError."""
 
@@ -73,7 +72,7 @@ def class_name(cls: type) -> str:
     if is_plain_data or cls is Any or cls.__module__ in ("builtins", "numpy", "django.utils.functional", "msgspec"):
         return ""
     if issubclass(cls, PurePath):
-        return "Path"  # the class of an instance depends on the system
+        return "Path"  # The concrete class of a path depends on the operating system.
     return str(unfrozen(cls).__name__)
 
 
@@ -106,7 +105,7 @@ def encode_for(value: Any, readers: Sequence[Any]) -> bytes:
     data = _written(value)
     try:
         whole = all(kind is bytes or covers(read_json(write(_reader(Shape(kind))(data))), read_json(data)) for kind in readers)
-    except Exception as error:  # noqa: BLE001 - the application's type can raise anything
+    except Exception as error:  # noqa: BLE001 - The application's type can raise anything.
         raise_if_interrupted(error)
         whole = False
     if not whole:
@@ -141,9 +140,9 @@ def encoder(kind: Any = None) -> Encoder:
     read = _reader(shape)
     if shape.cls is object:
         return _no_bytes
-    # On first use, because a model may name classes that are defined later.
+    # The encoder is built on first use, because a model may name classes that are defined later.
     checked = functools.cache(lambda: _checked(shape, read))
-    return lambda value: checked()(value)  # noqa: PLW0108 - delays the call
+    return lambda value: checked()(value)  # noqa: PLW0108 - The lambda delays the call of `checked`.
 
 
 def decoder(kind: Any = None) -> Callable[[bytes], Any]:
@@ -165,14 +164,10 @@ def decoder(kind: Any = None) -> Callable[[bytes], Any]:
 
     def decoded(data: bytes) -> Any:
         try:
-            return read(data)
-        except Exception as error:  # noqa: BLE001 - the application's type can raise anything
+            return read(exact_text(bytes(data)).encode() if data[:2] in _BYTE_ORDER_MARKS else data)
+        except Exception as error:  # noqa: BLE001 - The application's type can raise anything.
             raise_if_interrupted(error)
             problem = explain(error)
-        if bytes(data[:3]).startswith(_BYTE_ORDER_MARKS) and isinstance(
-            text := if_valid(exact_text, bytes(data)), str
-        ):  # a file from Windows, published as it is
-            return decoded(text.encode())
         raise UndecodablePayload(problem)
 
     return decoded
@@ -183,7 +178,7 @@ def _reader(shape: Shape) -> Reader:
         return reader(shape)
     except NameError as error:
         raise _UndefinedName(f"{shape} has an annotation that can't be resolved: {error} at the top level of its module") from None
-    except (TypeError, RuntimeError) as error:  # pydantic raises RuntimeError
+    except (TypeError, RuntimeError) as error:  # pydantic raises RuntimeError for a type that it can't handle.
         raise InvalidRequest(f"{shape.hint!r} does not describe JSON: {error}") from None
 
 
@@ -224,7 +219,7 @@ def _for_class(cls: type) -> Encoder:
         shape = own_shape(cls)
         try:
             made = _checked(shape, _reader(shape), any_reader=True)
-        except InvalidRequest:  # `decoder` refuses this class, so its readers use another type, such as `dict`
+        except InvalidRequest:  # `decoder` refuses this class, so its readers use another type, such as `dict`.
             made = _unreadable
     if len(_by_class) >= _MAX_CLASSES:
         _by_class.clear()
@@ -240,11 +235,11 @@ def _checked(shape: Shape, read: Reader, any_reader: bool = False) -> Encoder:
     def careful(value: Any) -> bytes:
         data = _written(value)
         if has_fixed:
-            set_fixed_fields(value)  # only now, when the value is known not to contain itself
+            set_fixed_fields(value)  # The fields are set only now, because the first write has shown that the value doesn't contain itself.
             data = _written(value)
         try:
             back = read(data)
-        except Exception as error:  # noqa: BLE001 - the application's type can raise anything
+        except Exception as error:  # noqa: BLE001 - The application's type can raise anything.
             raise_if_interrupted(error)
             if any_reader:
                 _refusing(
@@ -253,7 +248,8 @@ def _checked(shape: Shape, read: Reader, any_reader: bool = False) -> Encoder:
                     f"doesn't fit its own annotations, so only readers with another type get it: {explain(error)}",
                 )
                 return data
-            _refusing(refuse_masked, value, str(shape))  # the reader's error would be about null or asterisks
+            # Masked values get their own error, because the reader's error would only mention null or asterisks.
+            _refusing(refuse_masked, value, str(shape))
             raise InvalidRequest(f"the value doesn't fit the type {shape}: {explain(error)}") from None
         _refusing(comparison.check, value, back)
         return data
@@ -263,7 +259,7 @@ def _checked(shape: Shape, read: Reader, any_reader: bool = False) -> Encoder:
             data = quickly(value) if type(value) is shape.cls else write(value)
             if read(data) == value:
                 return data
-        except Exception as error:  # noqa: BLE001 - `careful` finds the cause, and names the field
+        except Exception as error:  # noqa: BLE001 - `careful` finds the cause, and names the field.
             raise_if_interrupted(error)
         return careful(value)
 
@@ -274,11 +270,11 @@ def _untyped(value: Any) -> bytes:
     try:
         if is_plain(value, _LEAVES) and not may_have_long_number(data := write(value)):
             return data
-    except (ValueError, OverflowError, RecursionError):  # `_written` names the cause
+    except (ValueError, OverflowError, RecursionError):  # `_written` below reports the cause of the error.
         pass
     _written(value)
     _refusing(_PLAIN.untyped, value, type(value).__name__)
-    return write(value)  # the check may have set fixed fields
+    return write(value)  # The value is written again, because the check may have set fixed fields.
 
 
 def _unreadable(value: Any) -> bytes:
@@ -294,12 +290,12 @@ def _written(value: Any) -> bytes:
         return _without_long_numbers(write(value))
     except RecursionError:
         raise InvalidRequest(f"a value of the type {name} can't be encoded as JSON: it contains itself, or is nested too deeply") from None
-    except Exception as error:  # noqa: BLE001 - the application's serializers can raise anything
+    except Exception as error:  # noqa: BLE001 - The application's serializers can raise anything.
         raise_if_interrupted(error)
         reason = str(error) if isinstance(error, (TypeError, ValueError, OverflowError)) else describe(error)
     try:
         path = unwritable_part(value)
-    except Exception as error:  # noqa: BLE001 - the value contains itself, or reading a field fails
+    except Exception as error:  # noqa: BLE001 - The value contains itself, or reading a field fails.
         raise_if_interrupted(error)
         path = ""
     place = f" (at {name}{path})" if path else ""

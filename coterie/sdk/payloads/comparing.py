@@ -179,7 +179,8 @@ class Comparison:
         private = getattr(back, "__pydantic_private__", None) or {}
         for name, one in (getattr(sent, "__pydantic_private__", None) or {}).items():
             other = private.get(name, _ABSENT)
-            if _equal(one, other) or (type(one) is type(other) and _lacks_equality(type(one))):  # such as a lock
+            # Some objects, such as locks, can't be compared.
+            if _equal(one, other) or (type(one) is type(other) and _lacks_equality(type(one))):
                 continue
             if not self._any_reader:
                 raise Loss(f"{path}.{name} {_PRIVATE}")
@@ -193,7 +194,7 @@ class Comparison:
                 else:
                     self._compare(one, back[key], shape.fields[key].shape, f"{path}.{key}")
             return
-        if isinstance(back, OrderedDict) and list(sent) != list(back) and sent.keys() == back.keys():  # msgspec ignores `move_to_end`
+        if isinstance(back, OrderedDict) and list(sent) != list(back) and sent.keys() == back.keys():  # msgspec ignores `move_to_end`.
             raise Loss(f"{path} would come back in another order; write a copy of it")
         if len(sent) != len(back):
             self.untyped(dict.fromkeys(sent), path)
@@ -249,7 +250,7 @@ class Comparison:
         self._warn(path, f"{text}; declare the type that you write")
 
     def _warn(self, path: str, text: str) -> None:
-        if path not in self._logged and len(self._logged) < 100:  # a recursive type has endless paths
+        if path not in self._logged and len(self._logged) < 100:  # The warnings are limited, because a recursive type has endless paths.
             self._logged.add(path)
             _log.warning("%s %s", path, text)
 
@@ -358,7 +359,8 @@ def _loses_only_its_type(sent: Any, back: Any, shape: Shape) -> bool:
     """Return whether `back` is the whole JSON of a value, without its type."""
     if back is _ABSENT or not (shape.cls is object or (has_fields(type(sent)) and type(back) is dict)):
         return False
-    writers = [write, getattr(sys.modules.get("pydantic_core"), "to_json", write)]  # they differ in bytes and durations
+    # The two writers encode bytes and durations differently.
+    writers = [write, getattr(sys.modules.get("pydantic_core"), "to_json", write)]
     for writer in writers:
         with contextlib.suppress(*MISMATCH):
             if read_json(writer(sent)) == read_json(write(back)):
@@ -373,23 +375,24 @@ def _lacks_equality(cls: Any) -> bool:
 def _equal(sent: Any, back: Any) -> bool:
     cls = type(sent)
     if isinstance(sent, dt.datetime) and isinstance(back, dt.datetime) and sent.tzinfo and back.tzinfo:
-        return not sent - back  # in the hour that a change of the clocks repeats, `==` is false between zones
-    if cls is type(back) and cls in (float, Decimal) and str(sent) == str(back):  # also NaN
+        # Subtraction is needed, because `==` is false between zones in the hour that repeats when the clocks go back.
+        return not sent - back
+    if cls is type(back) and cls in (float, Decimal) and str(sent) == str(back):  # Comparing the text makes NaN equal to itself.
         return True
-    if cls is type(back) and _lacks_equality(cls):  # a class with its own serializer
+    if cls is type(back) and _lacks_equality(cls):  # A class with its own serializer may have no `__eq__`.
         return sent is back or (hasattr(sent, "__dict__") and _equal(vars(sent), vars(back)))
     try:
         same = plain(sent) == back
-        return bool(same.all() if hasattr(same, "all") else same)  # arrays compare element by element
+        return bool(same.all() if hasattr(same, "all") else same)  # Arrays compare element by element.
     except (TypeError, ValueError, ArithmeticError):
         return False
 
 
 def _converts(sent: Any, back: Any) -> bool:
     """Return whether `back` is `sent` in another type, such as a UUID as text."""
-    if isinstance(sent, _BYTES) or isinstance(back, _BYTES):  # one of them is the other's base64
+    if isinstance(sent, _BYTES) or isinstance(back, _BYTES):  # One of the two values is the base64 text of the other.
         return False
-    if isinstance(plain(sent), (int, float)) and type(back) in (int, float):  # rounded
+    if isinstance(plain(sent), (int, float)) and type(back) in (int, float):  # A number that differs from the sent number was rounded.
         return False
     attempts: tuple[Callable[[], Any], ...] = (
         lambda: write(sent) == write(back),
@@ -397,7 +400,7 @@ def _converts(sent: Any, back: Any) -> bool:
         lambda: type(back) is not bool and type(back)(sent if isinstance(sent, str) else str(sent)) == back,
     )
     for attempt in attempts:
-        with ignoring_errors():  # the constructor belongs to the application
+        with ignoring_errors():  # The constructor belongs to the application.
             if attempt():
                 return True
     return False
@@ -407,7 +410,7 @@ def _key(key: Any) -> str:
     """Return the text that a key of a dict becomes."""
     try:
         return str(next(iter(read_json(write({key: None})))))
-    except TypeError:  # only pydantic writes it
+    except TypeError:  # Only pydantic can write such a key.
         return str(key)
 
 

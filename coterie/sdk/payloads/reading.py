@@ -34,9 +34,9 @@ from coterie.sdk.payloads.shapes import (
 )
 from coterie.sdk.payloads.writing import AS_TEXT, write
 
-Reader = Callable[[Any], Any]  # takes bytes or `msgspec.Raw`
+Reader = Callable[[Any], Any]  # A reader takes bytes or `msgspec.Raw`.
 
-MISMATCH: Final = (ValueError, TypeError, msgspec.DecodeError)  # in msgspec 0.20, the last one is no ValueError
+MISMATCH: Final = (ValueError, TypeError, msgspec.DecodeError)  # In msgspec 0.20, `DecodeError` is not a ValueError.
 
 read_json: Final = msgspec.json.Decoder().decode
 _object: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
@@ -55,20 +55,20 @@ def reader(shape: Shape) -> Reader:
     """
     if shape.cls is not object and isinstance(shape.hint, type) and not has_fields(shape.cls) and not _from_plain(shape.cls):
         with contextlib.suppress(NameError):
-            if _is_unknown(shape.hint):  # it would otherwise fail on its first value
+            if _is_unknown(shape.hint):  # An unknown class is refused now, because it would otherwise fail on its first value.
                 raise TypeError("use a dataclass, or an attrs, pydantic or msgspec type")
     return _Readers().of(shape)
 
 
 def _is_unknown(cls: type) -> bool:
-    if unfrozen(cls) in (unfrozen(dt.date), unfrozen(dt.datetime)):  # under freezegun, `type_info` doesn't know them
+    if unfrozen(cls) in (unfrozen(dt.date), unfrozen(dt.datetime)):  # Under freezegun, `type_info` doesn't know these two classes.
         return False
     return not issubclass(cls, (enum.Enum, dict)) and isinstance(msgspec.inspect.type_info(cls), msgspec.inspect.CustomType)
 
 
 def explain(error: Exception) -> str:
     """Return why a reader failed, without the data."""
-    if not isinstance(error, (*MISMATCH, RecursionError)):  # raised by the application's type, such as in `__post_init__`
+    if not isinstance(error, (*MISMATCH, RecursionError)):  # The application's type has raised this error, for example in `__post_init__`.
         return describe(error)
     if isinstance(error, UnicodeDecodeError):
         return "the data are not UTF-8"
@@ -99,7 +99,7 @@ def _other(cls: Any, value: Any) -> Any:
         return _model_reader(cls)(write(value))
     if (get_origin(cls) or cls) in (OrderedDict, Counter, defaultdict):
         return _dict_reader(cls)(write(value))
-    if (real := unfrozen(cls)) is not cls:  # the annotation was resolved while a test had frozen the time
+    if (real := unfrozen(cls)) is not cls:  # The annotation was resolved while a test had frozen the time.
         return msgspec.convert(value, real)
     name = getattr(cls, "__name__", cls)
     if not (sources := _from_plain(cls)):
@@ -130,7 +130,7 @@ class _Readers:
 
     def of(self, shape: Shape) -> Reader:
         if shape not in self._made:
-            self._made[shape] = lambda data: self._made[shape](data)  # noqa: PLW0108 - for a type that contains itself
+            self._made[shape] = lambda data: self._made[shape](data)  # noqa: PLW0108 - This placeholder serves a type that contains itself.
             self._made[shape] = self._whole(shape)
         return self._made[shape]
 
@@ -139,9 +139,9 @@ class _Readers:
             return _model_reader(shape.hint)
         of_pydantic = [part for part in _arguments(shape.hint) if is_pydantic(part)]
         try:
-            if all(map(is_model, of_pydantic)):  # msgspec would ignore the validators and some defaults of pydantic's dataclasses
+            if all(map(is_model, of_pydantic)):  # msgspec would ignore the validators and some defaults of pydantic's dataclasses.
                 return msgspec.json.Decoder(shape.hint, dec_hook=_other).decode
-        except (TypeError, KeyError):  # msgspec 0.20 raises KeyError for a field of attrs without an annotation
+        except (TypeError, KeyError):  # msgspec 0.20 raises KeyError for a field of attrs without an annotation.
             # pydantic reads a union of models, but wouldn't validate tables.
             if not of_pydantic or any(map(is_table, of_pydantic)):
                 if (assembled := self._assembled(shape)) is None:
@@ -158,7 +158,7 @@ class _Readers:
         if cls is Literal or issubclass(cls, enum.Enum):
             return _choice({write(choice): choice for choice in shape.choices or cls})
         if any(isinstance(each, msgspec.Meta) for each in shape.notes):
-            return None  # its constraints would be ignored
+            return None  # An assembled reader would ignore the constraints of `msgspec.Meta`.
         if shape.is_row or (issubclass(cls, tuple) and shape.fields):
             return self._row(shape)
         if cls in _ARRAYS:
@@ -204,7 +204,8 @@ class _Readers:
         if objects:
             by_start[b"{"] = self._tagged(objects) if len(objects) > 1 else self.of(objects[0])
         if len(present := [each for each in rest if each.cls is not type(None)]) > 1:
-            other = msgspec.json.Decoder(Union[tuple(each.hint for each in rest)], dec_hook=_other).decode  # noqa: UP007 - a computed union
+            # The union is computed at run time.
+            other = msgspec.json.Decoder(Union[tuple(each.hint for each in rest)], dec_hook=_other).decode  # noqa: UP007
         else:
             other = self.of((present or rest or objects)[0])
         optional = len(present) < len(rest)
@@ -276,7 +277,7 @@ def _maker(cls: Any) -> Callable[[dict[str, Any]], Any] | None:
             defaults[each.name] = factory if factory is not dataclasses.MISSING else _constant(each.default, dataclasses.MISSING)
 
     def make(values: dict[str, Any]) -> Any:
-        instance = object.__new__(cls)  # `__init__` would convert the values again, and doesn't take all fields
+        instance = object.__new__(cls)  # `__init__` would convert the values again, and doesn't take all fields.
         for name, value in _complete(values, defaults).items():
             object.__setattr__(instance, name, value)
         if attrs.has(cls):
@@ -342,7 +343,7 @@ def _by_name() -> dict[str, Any]:
 def _validating(shape: Shape, validate: Reader) -> Reader:
     from pydantic import ValidationError
 
-    @functools.cache  # on first use, because a model may name classes that are defined later
+    @functools.cache  # The check runs on first use, because a model may name classes that are defined later.
     def has_renames() -> bool:
         return any(map(_renames, shape.walk()))
 
@@ -361,7 +362,8 @@ def _without_input(shape: Shape, error: Any) -> str:
     problems = []
     for problem in error.errors()[:5]:
         about_field = problem["type"] in ("missing", "extra_forbidden")
-        steps = [str(step) if step in known or isinstance(step, int) else "[...]" for step in problem["loc"]]  # not the keys of a dict
+        # The keys of a dict are hidden, because they are data.
+        steps = [str(step) if step in known or isinstance(step, int) else "[...]" for step in problem["loc"]]
         if about_field and steps:
             steps[-1] = str(problem["loc"][-1])
         text, context = problem["msg"], problem.get("ctx", {})
@@ -379,7 +381,8 @@ def _renames(shape: Shape) -> dict[str, str]:
     renames = {}
     for name, info in (shape.cls.model_fields if is_model(shape.cls) else getattr(shape.cls, "__pydantic_fields__", {})).items():
         read = info.validation_alias if isinstance(info.validation_alias, str) else name
-        is_shared = sum(field.key == info.serialization_alias for field in shape.fields.values()) > 1  # then it may be the other's value
+        # If two fields share a key, the value under that key may belong to the other field.
+        is_shared = sum(field.key == info.serialization_alias for field in shape.fields.values()) > 1
         if info.serialization_alias not in (None, read) and not is_shared:
             renames[info.serialization_alias] = read
     return renames

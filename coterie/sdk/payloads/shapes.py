@@ -22,7 +22,7 @@ class Open:
 
 class Field(NamedTuple):
     shape: Shape
-    key: str  # in JSON
+    key: str  # The field has this key in JSON.
 
 
 class Shape:
@@ -40,7 +40,7 @@ class Shape:
         self.hint = hint
         self.notes: list[Any] = []
         self._fields: dict[str, Field] | None = None
-        self._known = {} if known is None else known  # the classes seen so far, so that a recursive type has a finite shape
+        self._known = {} if known is None else known  # The classes seen so far are remembered, so that a recursive type has a finite shape.
         hint, aliases = self._unwrapped(hint, aliases)
         origin = get_origin(hint) or hint
         self.choices: tuple[Any, ...] = get_args(hint) if origin is Literal else ()
@@ -74,7 +74,7 @@ class Shape:
         try:
             if hint not in self._known:
                 self._known[hint] = Shape(hint, self._known, aliases)
-        except TypeError:  # `Annotated` may contain objects without a hash
+        except TypeError:  # `Annotated` may contain objects without a hash.
             return Shape(hint, self._known, aliases)
         return self._known[hint]
 
@@ -85,7 +85,7 @@ class Shape:
 
     @property
     def is_class(self) -> bool:
-        return self.cls is not Union and isinstance(self.cls, type)  # `Union` is a class from Python 3.14 on
+        return self.cls is not Union and isinstance(self.cls, type)  # `Union` is a class from Python 3.14 on.
 
     @property
     def is_row(self) -> bool:
@@ -101,7 +101,7 @@ class Shape:
 
         They are resolved on first use, because they may name classes that are defined later.
         """
-        if self._fields is None:  # `cached_property` takes a lock, which a fork could leave locked
+        if self._fields is None:  # `cached_property` takes a lock, which a fork could leave locked.
             self._fields = self._resolve_fields()
         return self._fields
 
@@ -165,11 +165,11 @@ def is_table(cls: Any) -> bool:
 
 
 def is_struct(cls: Any) -> bool:
-    return hasattr(cls, "__struct_fields__")  # `defstruct` can make one that doesn't extend `msgspec.Struct`
+    return hasattr(cls, "__struct_fields__")  # `defstruct` can make a struct that doesn't extend `msgspec.Struct`.
 
 
 def is_typed_dict(cls: Any) -> bool:
-    return hasattr(cls, "__required_keys__")  # `typing.is_typeddict` doesn't know those of typing_extensions
+    return hasattr(cls, "__required_keys__")  # `typing.is_typeddict` doesn't recognize the TypedDict of typing_extensions.
 
 
 def has_fields(cls: Any) -> bool:
@@ -219,10 +219,11 @@ def _hints(cls: Any, arguments: tuple[Any, ...]) -> dict[str, Any]:
     """Return the annotations of a class, with all type arguments filled in."""
     try:
         hints = typing.get_type_hints(cls, include_extras=True)
-    except (NameError, TypeError):  # pydantic also finds names that are local to a function
+    except (NameError, TypeError):  # The names may be local to a function, where only pydantic finds them.
         return {}
     if attrs.has(cls):
-        hints = {field.name: field.type for field in attrs.fields(cls) if field.type} | hints  # from `field(type=...)`
+        # attrs also takes types from `field(type=...)`.
+        hints = {field.name: field.type for field in attrs.fields(cls) if field.type} | hints
     bound = {cls: dict(zip(getattr(cls, "__parameters__", ()), arguments, strict=False))}
     done = set[str]()
     for owner in cls.__mro__:

@@ -23,7 +23,8 @@ from coterie.transport.interruptions import raise_if_interrupted
 
 JSON_LEAVES: Final[frozenset[type]] = frozenset({str, int, bool, type(None)})
 _EXACT: Final = (str, int, bool, dt.date, uuid.UUID, Decimal)
-_SHALLOW: Final = 64  # levels of plain data. pydantic reads about 200, including those of the models around it
+# Plain data may be nested this many levels deep. pydantic reads about 200 levels, including those of the enclosing models.
+_SHALLOW: Final = 64
 _HOOKS: Final = ("__post_init__", "__attrs_pre_init__", "__attrs_post_init__")
 _LIMITS: Final = {"gt": "{} >", "ge": "{} >=", "lt": "{} <", "le": "{} <=", "min_length": "len({}) >=", "max_length": "len({}) <="}
 _MODEL_METHODS: Final = ("model_dump_json", "model_validate_json")
@@ -37,7 +38,7 @@ def encode(value):
     return careful(value)
 """
 
-# The parts of pydantic's core schema that change no value, each with the keys that it may have.
+# These parts of pydantic's core schema change no value. Each is listed with the keys that it may have.
 _HARMLESS: Final = {
     **dict.fromkeys(("any", "none", "bool", "int", "float", "str", "date", "uuid", "decimal"), ""),
     "datetime": "microseconds_precision",
@@ -85,7 +86,7 @@ def is_plain(value: Any, leaves: frozenset[type] = JSON_LEAVES) -> bool:
         value = value.values()
     elif cls is not list:
         return cls in leaves or (cls is float and value - value == 0)
-    for part in value:  # noqa: SIM110 - a generator is slower
+    for part in value:  # noqa: SIM110 - `all` with a generator would be slower.
         if type(part) not in leaves and not is_plain(part, leaves):
             return False
     return True
@@ -100,7 +101,7 @@ def _is_plain_and_shallow(value: Any, depth: int = _SHALLOW) -> bool:
         value = value.values()
     elif cls is not list:
         return is_plain(value)
-    for part in value:  # noqa: SIM110 - a generator is slower
+    for part in value:  # noqa: SIM110 - `all` with a generator would be slower.
         if type(part) not in JSON_LEAVES and not (depth and _is_plain_and_shallow(part, depth - 1)):
             return False
     return True
@@ -132,7 +133,7 @@ class _Source:
         self._for_pydantic = for_pydantic
         self.names: dict[str, Any] = {"UTC": dt.UTC, "MINUTE": dt.timedelta(minutes=1)}
         self.names["is_plain"] = _is_plain_and_shallow if for_pydantic else is_plain
-        self.accepted: set[Shape] = set()  # those that have a test
+        self.accepted: set[Shape] = set()  # These shapes have a test.
         self._entered: list[Any] = []
         self._count = 0
 
@@ -161,7 +162,7 @@ class _Source:
         cls = shape.cls
         if self._count > 500:
             raise _NoShortcut
-        if cls is Union:  # of other unions, a reader may choose another member
+        if cls is Union:  # Only an optional type has a shortcut. In any other union, a reader may choose another member.
             if len(shape.args) > 2 or not any(each.cls is type(None) for each in shape.args):
                 raise _NoShortcut
             return " or ".join(self.test(each, value) for each in sorted(shape.args, key=lambda each: each.cls is not type(None)))
@@ -178,7 +179,7 @@ class _Source:
             return f"{exact} and {value}.is_finite()"
         if cls in _EXACT:
             return exact
-        if cls is dt.datetime:  # offsets are written in whole minutes
+        if cls is dt.datetime:  # Offsets are written in whole minutes.
             return f"{exact} and ({value}.tzinfo is None or {value}.tzinfo is UTC or not {value}.utcoffset() % MINUTE)"
         if issubclass(cls, enum.Enum) and not issubclass(cls, enum.Flag) and {type(each.value) for each in cls} in ({str}, {int}):
             return exact
@@ -223,7 +224,7 @@ class _Source:
         if any(
             isinstance(getattr(cls, name, None), property) or hasattr(getattr(cls, name, None), "__set_name__") for name in shape.fields
         ):
-            return False  # a descriptor
+            return False  # A field is a descriptor, which runs the application's code.
         return not attrs.has(cls) or not any(field.validator for field in attrs.fields(cls))
 
 

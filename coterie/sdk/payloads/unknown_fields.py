@@ -23,11 +23,11 @@ from coterie.sdk.payloads.shapes import ANY, Shape, has_fields, is_model, is_str
 from coterie.sdk.payloads.writing import write
 from coterie.transport.interruptions import ignoring_errors, raise_if_interrupted
 
-MAX_NAMES: Final = 64  # for one class, in the life of a process
-OTHER: Final = "<other>"  # stands for all further fields, and for keys that look like data
+MAX_NAMES: Final = 64  # A process names at most this many unknown fields of one class.
+OTHER: Final = "<other>"  # This name stands for all fields beyond `MAX_NAMES`, and for keys that look like data.
 _FIELD_NAME: Final = re.compile(r"[$@]?[^\W\d][\w-]{0,63}")
 
-_Unknown = tuple[type, str]  # a class, and a field that it lacks
+_Unknown = tuple[type, str]  # The pair holds a class and a field that the class lacks.
 
 
 def unknown_fields(shape: Shape, data: bytes, value: object) -> tuple[str, ...]:
@@ -40,19 +40,20 @@ def unknown_fields(shape: Shape, data: bytes, value: object) -> tuple[str, ...]:
         return ()
     try:
         again = write(value)
-    except Exception as error:  # noqa: BLE001 - the application's serializers can raise anything
+    except Exception as error:  # noqa: BLE001 - The application's serializers can raise anything.
         raise_if_interrupted(error)
         again = b"null"
     if again == data:
         return ()
     with contextlib.suppress(msgspec.DecodeError, ValueError, RecursionError):
-        if msgspec.json.decode(again) == msgspec.json.decode(data):  # as after 0 has become 0.0
+        # The bytes may differ although the JSON is equal, for example after 0 has become 0.0.
+        if msgspec.json.decode(again) == msgspec.json.decode(data):
             return ()
     try:
-        found = set(_search(shape, json.loads(data)))  # unlike msgspec, it takes a byte order mark and NaN, as some readers do
-        if found and not tags.is_tagged(data):  # `again` has no tags, so its subclasses would pass for their bases
-            found.difference_update(_search(shape, json.loads(again)))  # a serializer may write other keys than the fields
-    except (ValueError, RecursionError):  # a reader doesn't check the parts that it skips
+        found = set(_search(shape, json.loads(data)))  # Unlike msgspec, `json` accepts a byte order mark and NaN, as some readers do.
+        if found and not tags.is_tagged(data):  # `again` has no tags, so its subclasses would pass for their bases.
+            found.difference_update(_search(shape, json.loads(again)))  # A serializer may write other keys than the fields.
+    except (ValueError, RecursionError):  # The data may be invalid JSON, because a reader doesn't check the parts that it skips.
         found = {(type(value), OTHER)}
     return tuple(sorted({_name(cls, field) for cls, field in found}))
 
@@ -95,7 +96,7 @@ def _search(shape: Shape, part: object) -> Collection[_Unknown]:
         shape = tags.shape_of(shape.hint)
     members = tags.classes_of(shape)
     if isinstance(part, dict) and isinstance(name := part.get(tags.CLASS), str):
-        with contextlib.suppress(ValueError):  # the tag of a container may name another class than its annotation
+        with contextlib.suppress(ValueError):  # The tag of a container may name another class than its annotation.
             members = tags.named(shape, name)
         part = part.get(tags.VALUE, part)
     if len(members) > 1:
@@ -113,7 +114,7 @@ def _readers(union: Shape, members: list[Shape], data: bytes) -> list[Shape]:
 
 
 def _class_read(shape: Shape, data: bytes) -> type | None:
-    with ignoring_errors():  # the application's type can raise anything
+    with ignoring_errors():  # The application's type can raise anything.
         return type(TagReader().read(shape, None, data))
     return None
 
@@ -127,7 +128,7 @@ def _in_member(shape: Shape, part: object) -> Iterable[_Unknown]:
         return ()
     if _is_record(shape):
         return _in_row(shape, part)
-    if issubclass(shape.cls, Mapping):  # keys without a form as text travel in pairs
+    if issubclass(shape.cls, Mapping):  # A mapping whose keys have no text form is stored as a list of pairs.
         return [each for pair in part if isinstance(pair, list) for each in _in_items(shape.args, pair)]
     return _in_items(shape.args if shape.is_row else repeat(shape.arg(0)), part)
 
@@ -159,7 +160,7 @@ def _model_has(shape: Shape, given: dict[str, object], key: str) -> bool:
     """Return whether a model keeps a key that is no field, or computes its value."""
     for name, info in getattr(shape.cls, "model_computed_fields", {}).items():
         if key in (name, info.alias):
-            with ignoring_errors():  # the application's property can raise anything
+            with ignoring_errors():  # The application's property can raise anything.
                 model: Any = TagReader().read(shape, None, write(given))
                 return bool(model.model_dump(mode="json", include={name}, by_alias=False)[name] == given[key])
             return False

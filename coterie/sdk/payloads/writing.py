@@ -17,13 +17,13 @@ import msgspec
 from coterie.sdk.payloads.shapes import has_fields, is_model, is_table, keys_of, unfrozen
 from coterie.transport.interruptions import raise_if_interrupted
 
-# Classes that are written as `str(value)` and read as `cls(text)`.
+# These classes are written as `str(value)` and read as `cls(text)`.
 AS_TEXT: Final = (PurePath, ipaddress.IPv4Address, ipaddress.IPv6Address, ipaddress.IPv4Network, ipaddress.IPv6Network)
 SEQUENCES: Final = (list, tuple, set, frozenset)
-# Subclasses such as Django's SafeString and NumPy's float64. Their own conversion methods may return the same object.
+# This table converts subclasses such as Django's SafeString and NumPy's float64. Their own conversion methods may return the same object.
 _BASES: Final[tuple[tuple[type, Callable[[Any], Any]], ...]] = ((str, str.__str__), (int, int.__int__), (float, float.__float__))
 _MANY_DIGITS: Final = re.compile(rb"\d{64}")
-_STRIDE: Final = 64  # bytes between samples. The readers take numbers of 4,300 characters, which is more than 64 samples
+_STRIDE: Final = 64  # Samples are this many bytes apart. The readers accept numbers of 4,300 characters, which span more than 64 samples.
 
 
 def may_have_long_number(data: bytes) -> bool:
@@ -46,21 +46,21 @@ def plain(value: Any) -> Any:
         # For nanoseconds, `item` is a bare count.
         return item if value.dtype.kind in "biuf" or isinstance(item, (dt.date, dt.timedelta)) else value
     if _is_a(value, "django.utils.functional", "Promise"):
-        return str.__str__(value + "")  # unlike `str`, this fails if the lazy value is no text
+        return str.__str__(value + "")  # Unlike `str`, the addition fails if the lazy value is not text.
     return value
 
 
 def _is_a(value: Any, module: str, cls: str) -> bool:
-    return isinstance(value, getattr(sys.modules.get(module), cls, ()))  # no value exists before the application imports the module
+    return isinstance(value, getattr(sys.modules.get(module), cls, ()))  # No instance can exist before the application imports the module.
 
 
 def _other(value: Any) -> Any:
     """Return a replacement for a value that msgspec or pydantic can't write."""
-    if isinstance(value, AS_TEXT) or type(value) is str:  # msgspec 0.20 passes the text of an enum that is a key
+    if isinstance(value, AS_TEXT) or type(value) is str:  # msgspec 0.20 passes the text of an enum that is a key.
         return str(value)
     if type(replacement := plain(value)) is not type(value):
         return replacement
-    if value is None or type(value) in (bool, *SEQUENCES):  # anywhere else, these are written
+    if value is None or type(value) in (bool, *SEQUENCES):  # These types can be written anywhere except as the key of a dict.
         raise TypeError(f"it contains a dict with a key of the type {type(value).__name__}")
     raise TypeError(f"it contains a value of the type {type(value).__name__}")
 
@@ -72,10 +72,10 @@ def _model_or_other(value: Any) -> Any:
 def _dump(model: Any, **options: Any) -> bytes:
     if is_table(type(model)):
         for name in type(model).model_fields:
-            getattr(model, name)  # a commit expires the attributes of a row, and pydantic would leave them out
+            getattr(model, name)  # A commit expires the attributes of a row, and pydantic would leave them out.
     try:
         text: str = model.model_dump_json(by_alias=True, round_trip=True, **options)
-    except ValueError:  # not the first attempt, because a model may override `model_dump_json`
+    except ValueError:  # The serializer is only the second choice, because a model may override `model_dump_json`.
         return bytes(model.__pydantic_serializer__.to_json(model, by_alias=True, round_trip=True, fallback=_other, **options))
     return str.encode(text)
 
@@ -115,7 +115,7 @@ def unwritable_part(value: Any) -> str:
     for step, part in parts(value):
         try:
             _dump(value, include={step[1:]}) if is_model(type(value)) else write(part)
-        except Exception as error:  # noqa: BLE001 - the application's serializers can raise anything
+        except Exception as error:  # noqa: BLE001 - The application's serializers can raise anything.
             raise_if_interrupted(error)
             return step + unwritable_part(part)
     return ""

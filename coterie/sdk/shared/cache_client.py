@@ -23,7 +23,6 @@ from coterie.actors.errors import (
     Overloaded,
     PayloadTooLarge,
     Unreachable,
-    VersionMismatch,
 )
 from coterie.actors.host_process import forks, green
 from coterie.actors.runtime import clock
@@ -32,14 +31,14 @@ from coterie.mesh.cache import calls as cache_calls
 from coterie.mesh.cache import messages as wire
 from coterie.mesh.cache.calls import Caller, Steps, batches
 from coterie.mesh.cache.commands import Command
-from coterie.mesh.cache.messages import Operation, too_old
+from coterie.mesh.cache.messages import Operation
 from coterie.sdk.futures import resolved
 from coterie.sdk.link import Link, innermost
 from coterie.sdk.link.connector import Connector, in_task
 
 T = TypeVar("T")
 
-SHOWN_KEY: Final = 32  # characters
+SHOWN_KEY: Final = 32  # An error shows at most this many characters of a key.
 
 _optional_timeout: Final[ContextVar[float | None]] = ContextVar("coterie_optional_timeout", default=None)
 
@@ -57,7 +56,7 @@ class CacheClient:
         connector: Returns the connector of a cluster object that connects at its first call.
     """
 
-    _latest: Link  # a call has set it before its first request
+    _latest: Link  # Each call sets this link before its first request.
 
     def __init__(self, link: Callable[[], Link], timeout: Callable[[], float], connector: Callable[[], Connector] | None = None) -> None:
         self._link = link
@@ -76,7 +75,7 @@ class CacheClient:
         own = self._own
         link = self._latest = self._link()
         if own is None or own[0] != forks.count or own[1] is not link:
-            mirrored = getattr(innermost(link), "read_mirror", None)  # a node in a thread has no mirror
+            mirrored = getattr(innermost(link), "read_mirror", None)  # A node in a thread has no mirror.
             name = random.SystemRandom().getrandbits(63)
             caller = Caller(name, clock.now, link.restarts_until, in_task, link.outage, link.reconnect, mirrored)
             own = self._own = forks.count, link, caller
@@ -146,10 +145,8 @@ class CacheClient:
         caller = self._caller(timeout)
         try:
             return (yield from caller.change(operation, timeout or self._timeout()))
-        except InvalidRequest as error:  # the rest of the request is checked, so this is about the size
-            _, found, room = str(error).rpartition(wire.NO_ROOM)
-            limit = found + room if found else f"a node of version 0.3.0 takes only {wire.SMALL_VALUE:,} until it is upgraded"
-            raise _Refused(f"the value has {size:,} bytes, and {limit}") from None
+        except InvalidRequest as error:  # The rest of the request is already checked, so this error is about the size.
+            raise _Refused(f"the value has {size:,} bytes, and {wire.NO_ROOM}{str(error).rpartition(wire.NO_ROOM)[2]}") from None
 
     def touch(self, cache: str, key: bytes, ttl: float | None, timeout: float | None = None) -> Steps[bool]:
         return self._caller(timeout).change(Operation(wire.TOUCH, cache, [key], None, ttl), timeout or self._timeout())
@@ -189,8 +186,8 @@ class CacheClient:
         except StopIteration as end:
             result: T = end.value
         finally:
-            steps.close()  # at once, so that the next change knows that this one was interrupted
-        if step is None and green.patcher():  # a loop of hits in the mirror must not starve other greenlets
+            steps.close()  # The steps are closed at once, so that the next change knows that this call was interrupted.
+        if step is None and green.patcher():  # A loop of hits in the mirror must not starve other greenlets.
             time.sleep(0)
         return result
 
@@ -227,7 +224,7 @@ class CacheClient:
                     try:
                         async with time_limit(step.timeout):
                             answer = await resolved(asked)
-                    except TimeoutError:  # perhaps only because the loop was blocked
+                    except TimeoutError:  # The time may have run out only because the loop was blocked.
                         answer = asked.get() if asked.done else DeadlineExceeded("the node did not answer")
                 except (CoterieError, pykka.ActorDeadError) as error:
                     answer = _explained(error, link)
@@ -235,7 +232,7 @@ class CacheClient:
             result: T = end.value
         finally:
             steps.close()
-        if step is None:  # a loop of hits in the mirror must not starve other tasks
+        if step is None:  # A loop of hits in the mirror must not starve other tasks.
             await asyncio.sleep(0)
         return result
 
@@ -248,8 +245,6 @@ def _misses(count: int) -> Steps[list[bytes | None]]:
 def _explained(error: Exception, link: Link) -> Exception:
     if isinstance(error, pykka.ActorDeadError) and link.is_alive():
         return NoQuorum("the node is stopping")
-    if isinstance(error, VersionMismatch):
-        return VersionMismatch(too_old(["the node that this client uses" if link.node == "client" else link.node]))
     return error
 
 
@@ -257,13 +252,13 @@ def _checked(by: int) -> int:
     if not isinstance(by, int):
         raise InvalidRequest(f"an increment must be a whole number, got {type(by).__name__}; use int()")
     if int(by) not in wire.COUNTS:
-        shown = int(by) if by.bit_length() <= 128 else f"a number of {by.bit_length():,} bits"  # `str` refuses very long ones
+        shown = int(by) if by.bit_length() <= 128 else f"a number of {by.bit_length():,} bits"  # `str` refuses very long numbers.
         raise InvalidRequest(f"an increment must be between -2**63 and 2**63 - 1, got {shown}; count in larger units")
     return int(by)
 
 
 def too_large(cache: str, key: bytes, reason: str, effect: str) -> PayloadTooLarge:
-    # Only the beginning of the key, whose rest may be the id of a session.
+    # The error shows only the beginning of the key, because the rest may be the id of a session.
     shown = key.decode(errors="replace")
     shown = shown if len(shown) <= SHOWN_KEY else shown[:SHOWN_KEY] + "…"
     return PayloadTooLarge(f"cache {cache!r}, key {shown!r}: {reason}, so {effect}; compress or split the value")

@@ -102,7 +102,7 @@ class Locks:
             keeper = self._keeper
             if keeper is None or keeper.started_before_fork or not keeper.is_alive():
                 node = self._node()
-                self._process = node.process  # raises an ActorDeadError if the node has stopped
+                self._process = node.process  # Reading `process` raises ActorDeadError if the node has stopped.
                 with _sharing():
                     keeper = _keepers.get((id(node), self._process))
                     if keeper is None or not keeper.is_alive():
@@ -116,7 +116,8 @@ class Locks:
         Raises:
             RuntimeError: The task already holds the lock, and would wait for itself.
         """
-        first_call.within_wait(wait, self._node)  # in `open`, threads would wait one after the other
+        # The connection opens here, because inside `open` the threads would wait one after the other.
+        first_call.within_wait(wait, self._node)
         keeper = self.open()
         item = TaskLock(name, self._process, next(_numbers), wait, ttl, clock.now)
         item.keeper, item.task = keeper, task
@@ -126,7 +127,7 @@ class Locks:
         try:
             taken_here.set((*taken, item))
             _items.add(item)
-        except BaseException:  # from a signal handler
+        except BaseException:  # A signal handler may raise here.
             item.over = True
             raise
         return item
@@ -137,11 +138,12 @@ class Locks:
             keeper.stop()
 
 
-# By reference of the node, and process. A second keeper would release the locks of the first, which it doesn't know.
+# The key is the `id` of the node's reference and the process.
+# Keepers are shared, because a second keeper would release the first one's locks as unknown.
 _keepers: Final[weakref.WeakValueDictionary[tuple[int, str], Ref[KeeperMessage]]] = weakref.WeakValueDictionary()
 _sharing: Final = ProcessLock()
 _numbers: Final = itertools.count(1)
-# Only to notice a task that would wait for itself.
+# This variable serves only to detect a task that would wait for itself.
 taken_here: Final[ContextVar[tuple[TaskLock, ...]]] = ContextVar("coterie_locks", default=())
 _items: Final[weakref.WeakSet[TaskLock]] = weakref.WeakSet()
 

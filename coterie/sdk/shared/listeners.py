@@ -19,7 +19,6 @@ import pykka
 
 from coterie.actors.errors import CoterieError, InvalidRequest
 from coterie.actors.host_process import forks
-from coterie.actors.messages import Request
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.durations import LONGEST
 from coterie.actors.runtime.futures import succeeded
@@ -32,17 +31,16 @@ from coterie.mesh.broadcasts.messages import (
     LiveMessage,
     LiveMissed,
     StopListening,
-    too_old,
 )
 from coterie.sdk.futures import waker, waking_together
-from coterie.sdk.link import Link, R
+from coterie.sdk.link import Link
 
 N = TypeVar("N", int, float)
 
-MAX_SENDERS: Final = 16_384  # whose latest number a process remembers
-FEW_READERS: Final = 8  # of a message that the connection's thread passes on itself
-END_PATIENCE: Final = 2.0  # seconds for each answer that `end` awaits, so that takers get their last messages
-OVERHEAD: Final = 1024  # bytes that a message in the backlog costs besides its data
+MAX_SENDERS: Final = 16_384  # A process remembers the latest message number of at most this many senders.
+FEW_READERS: Final = 8  # The connection's thread delivers a message itself if the message has at most this many readers.
+END_PATIENCE: Final = 2.0  # `end` waits this many seconds for each answer, so that takers get their last messages.
+OVERHEAD: Final = 1024  # A message in the backlog costs this many bytes besides its data.
 
 
 def positive(argument: str, value: object, parse: Callable[[object], N]) -> N:
@@ -77,41 +75,28 @@ class Hub:
     def __init__(self, link: Link) -> None:
         self.link, self.forks, self.ended = link, forks.count, False
         self._sender, self._number = secrets.token_hex(8), 0
-        # Held while a request is queued, so that the node gets the requests in the order of their causes.
+        # This lock is held while a request is queued, so that the node gets the requests in the order of their causes.
         self._lock = threading.Lock()
-        self._sinks: dict[str, dict[Sink, None]] = {}  # by name; none is empty
+        self._sinks: dict[str, dict[Sink, None]] = {}  # This maps each name to its sinks. A name without sinks has no entry.
         self._registered: dict[str, LightFuture[None]] = {}
-        self._takers: dict[str, Sink] = {}  # by name, see `add_taker`
-        self._stopped: LightFuture[None] = succeeded()  # the latest request to stop listening
-        self._leaving = False  # whether `end` has stopped the takers
-        self._latest: OrderedDict[str, int] = OrderedDict()  # {sender: number}
+        self._takers: dict[str, Sink] = {}  # This maps a name to its taker. See `add_taker`.
+        self._stopped: LightFuture[None] = succeeded()  # This future stands for the latest request to stop listening.
+        self._leaving = False  # This is true once `end` has stopped the takers.
+        self._latest: OrderedDict[str, int] = OrderedDict()  # This maps each sender to the number of its latest message.
         self._turns = itertools.count()
         self._unreported, self._reporting = 0, False
-        self.abandoned: deque[tuple[str, Inbox]] = deque()  # the garbage collector adds them, and must take no lock
-        self._backlog_lock = threading.Lock()  # guards the fields below
-        self._backlog: deque[tuple[Callable[[], object], int]] = deque()  # (step, cost)
+        # The garbage collector adds abandoned inboxes here, because it must not take a lock.
+        self.abandoned: deque[tuple[str, Inbox]] = deque()
+        self._backlog_lock = threading.Lock()  # This lock guards the fields below.
+        self._backlog: deque[tuple[Callable[[], object], int]] = deque()  # Each entry holds a delivery step and its cost in bytes.
         self._backlog_cost = 0
-        self._owed: Counter[str] = Counter()  # what the listeners have missed, while `_working`
-        self._working = False  # whether a thread passes the backlog on
-
-    def ask(self, request: Request[R]) -> LightFuture[R]:
-        """Send a request. A node that is too old to know it gets named in the error."""
-        asked: LightFuture[R] = self.link.ask(request, block=False)
-        answer: LightFuture[R] = LightFuture()
-
-        def answered() -> None:
-            if type(asked.error).__name__ == "Unreadable":
-                answer.fail(too_old(self.link.node))
-            else:
-                asked.pass_to(answer)
-
-        asked.on_done(answered)
-        return answer
+        self._owed: Counter[str] = Counter()  # While `_working` is true, this counts by name the messages that the listeners have missed.
+        self._working = False  # This is true while a thread delivers the backlog.
 
     def broadcast(self, name: str, data: bytes, timeout: float | None = None) -> LightFuture[bool]:
         with self._lock:
             self._number += 1
-            return self.ask(Broadcast(name, data, self._sender, self._number, timeout))
+            return self.link.ask(Broadcast(name, data, self._sender, self._number, timeout), block=False)
 
     def add(self, name: str, sink: Sink) -> LightFuture[None]:
         """Add a listener. If the future fails, the caller must `remove` it."""
@@ -131,7 +116,7 @@ class Hub:
     def _add(self, name: str, sink: Sink) -> LightFuture[None]:
         self._sinks.setdefault(name, {})[sink] = None
         if name not in self._registered or self._registered[name].error is not None:
-            self._registered[name] = self.ask(Listen((name,), self))
+            self._registered[name] = self.link.ask(Listen((name,), self), block=False)
         return self._registered[name]
 
     def remove(self, name: str, sink: Sink) -> None:
@@ -165,7 +150,7 @@ class Hub:
         return done
 
     def _close_abandoned(self) -> None:
-        with contextlib.suppress(IndexError):  # another thread was first
+        with contextlib.suppress(IndexError):  # Another thread may take the last entry first.
             while self.abandoned:
                 name, inbox = self.abandoned.popleft()
                 inbox.close(name)
@@ -188,11 +173,11 @@ class Hub:
             self._latest[message.sender] = max(latest, message.number)
             if len(self._latest) > MAX_SENDERS:
                 self._latest.popitem(last=False)
-            if message.number <= latest:  # after a move, a message may come twice, or behind later ones
+            if message.number <= latest:  # After a move to another node, a message may arrive twice, or behind later messages.
                 return message.number == latest or self.deliver(LiveMissed({message.name: 1}))
         born = time.monotonic() - (max(0.0, time.time() - message.time) if message.time else 0.0)
         sinks = self._sinks.get(message.name, {})
-        if not message.sender:  # it has one reader and no other copy, so it must not meet a full backlog
+        if not message.sender:  # A message without a sender has one reader and no other copy, so a full backlog must not drop it.
             self._put(message, born)
         elif self._working or len(sinks) > FEW_READERS or sum(sink.readers for sink in tuple(sinks)) > FEW_READERS:
             self._defer(message, born)
@@ -227,7 +212,7 @@ class Hub:
         if not working:
             try:
                 forks.own_thread("coterie/broadcasts", self._work).start()
-            except RuntimeError:  # the system or an interpreter that exits has refused the thread
+            except RuntimeError:  # The system has refused the thread, or the interpreter is exiting.
                 self._work()
 
     def _work(self) -> None:
@@ -265,8 +250,10 @@ class Hub:
                 for sink in tuple(self._sinks.get(name, ())):
                     self._remove(name, sink)
         with contextlib.suppress(CoterieError, pykka.Timeout, pykka.ActorDeadError):
-            self._stopped.get(timeout=END_PATIENCE)  # until then, other requests overtake it inside the link
-            self.ask(LiveDropped(0)).get(timeout=END_PATIENCE)  # its answer follows the messages that are on their way
+            # Until the request to stop is answered, other requests can overtake it inside the link.
+            self._stopped.get(timeout=END_PATIENCE)
+            # The answer to this request arrives after the messages that are already on their way.
+            self.link.ask(LiveDropped(0), block=False).get(timeout=END_PATIENCE)
 
     def dropped(self, count: int) -> None:
         """Report drops to the node, with one request at a time."""
@@ -318,16 +305,17 @@ class Inbox:
     """
 
     readers = 1
-    _drops = True  # whether `put` keeps the limits
+    _drops = True  # If this is true, `put` drops messages to stay within the limits.
 
     def __init__(self, hub: Hub, capacity: int, max_age: float, keeps_oldest: bool = False) -> None:
         self.hub, self._capacity, self._max_age, self._keeps_oldest = hub, capacity, max_age, keeps_oldest
         self.missed, self.ended = 0, False
         self.error: CoterieError | None = None
         self._lock = threading.Lock()
-        self._messages: deque[tuple[bytes, float]] = deque()  # (data, born)
+        # Each entry holds a message's data and the monotonic time at which the message was sent.
+        self._messages: deque[tuple[bytes, float]] = deque()
         self._bytes = 0
-        self._waiters: list[Callable[[], object]] = []  # each wakes a reader
+        self._waiters: list[Callable[[], object]] = []  # Each callback wakes one reader.
 
     @property
     def full(self) -> bool:
@@ -373,7 +361,8 @@ class Inbox:
 
     async def next(self) -> bytes | None:
         """Like `get`, in any event loop. Cancelling it loses no message."""
-        while not self._messages or (found := self._take(None)) is True:  # only a reader that must wait needs a future
+        # The first check needs no future. Only a reader that must wait creates one.
+        while not self._messages or (found := self._take(None)) is True:
             waiter, wake = waker()
             if (found := self._take(wake)) is not True:
                 break
@@ -435,7 +424,7 @@ class Inbox:
     def close(self, name: str) -> None:
         """Stop listening to `name`, and drop what waits."""
         forks.notice()
-        if self.hub.forks == forks.count:  # otherwise a thread of the parent may have held the locks
+        if self.hub.forks == forks.count:  # A forked child skips this, because a thread of the parent may have held the locks.
             self.end(None)
             self.hub.remove(name, self)
             self.clear()

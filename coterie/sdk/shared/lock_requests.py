@@ -27,18 +27,19 @@ from coterie.actors.runtime import LightFuture
 from coterie.proto.packing import pack
 from coterie.sdk.holder import Holder, HolderLease, HolderPorts, Item
 from coterie.sdk.link.batching import Outbox, Outcome, Then
-from coterie.state.commands import NOTHING, Acquire, AcquireTimed, Granted, Queued, Release, Taken, decode_result
-from coterie.state.durable.commands import KEYS
+from coterie.state.codec import decode_result
+from coterie.state.commands import NOTHING, Acquire, AcquireTimed, Granted, Queued, Release, Taken
+from coterie.state.durable.messages import KEYS
 from coterie.state.messages import OwnedChanges, StateRead
 from coterie.state.ownership import Owned, node_of
 from coterie.state.positions import PREFIX
 
-FIRST_ANSWER: Final = 2.0  # minimum seconds to wait for the first answer, so that `wait=0` gets one
-RETRY_PAUSE: Final = 0.2  # seconds before the next attempt after the cluster could not answer
-RELEASE_TIMEOUT: Final = 5.0  # seconds that the end of a block waits for the cluster; then the release continues in the background
-PROBE_PAUSE: Final = 1.0  # seconds between two reads that show whether the node still applies the log
-PROBE_TIMEOUT: Final = 5.0  # seconds for such a read
-TICK: Final = 0.01  # least seconds between two checks of all waiting requests
+FIRST_ANSWER: Final = 2.0  # A request waits at least this many seconds for its first answer, so that `wait=0` gets an answer.
+RETRY_PAUSE: Final = 0.2  # The next attempt follows this many seconds after the cluster could not answer.
+RELEASE_TIMEOUT: Final = 5.0  # The end of a block waits this many seconds for the cluster. The release then continues in the background.
+PROBE_PAUSE: Final = 1.0  # This many seconds pass between two probes, which are reads that show whether the node still applies the log.
+PROBE_TIMEOUT: Final = 5.0  # A probe may take this many seconds.
+TICK: Final = 0.01  # At least this many seconds pass between two checks of all waiting requests.
 RETRYABLE: Final = (NoQuorum, NotLeader, Indeterminate, Overloaded, DiskFull, SessionExpired)
 
 
@@ -62,12 +63,12 @@ class LockItem(Item):
         self.awaits_repair = True
         self.probes = False
         self.unreleased = False
-        # Only for `LockRequests`:
-        self.entered: LightFuture | None = None  # the caller's future, until it has the lock
-        self.asking = False  # whether an `Acquire` is under way
-        self.again = False  # whether its place in the queue may have been lost meanwhile
-        self.sent = False  # whether the log may contain an `Acquire`
-        self.answered = False  # whether the cluster has answered one
+        # Only `LockRequests` uses the fields below.
+        self.entered: LightFuture | None = None  # This is the caller's future, until the caller has the lock.
+        self.asking = False  # This is true while an `Acquire` is under way.
+        self.again = False  # This is true if the request may have lost its place in the queue while an `Acquire` was under way.
+        self.sent = False  # This is true if the log may contain an `Acquire` of this request.
+        self.answered = False  # This is true once the cluster has answered an `Acquire` of this request.
         self.retry_at = math.inf
 
     @property
@@ -93,14 +94,15 @@ class LockRequests:
     def __init__(self, node: str, process: str, ports: HolderPorts, wall: Callable[[], float]) -> None:
         self._node, self._process, self._ports, self._wall = node_of(process, node), process, ports, wall
         self.holder = Holder(ports)
-        self._items: dict[int, LockItem] = {}  # by number
+        self._items: dict[int, LockItem] = {}  # The key is the number of the request.
         self._releasing: set[int] = set()
-        self._retries: list[tuple[int, str]] = []  # (number, lock) of releases that have failed
+        self._retries: list[tuple[int, str]] = []  # Each entry holds the request number and the lock name of a release that has failed.
         self._acquires, self._releases = Outbox(ports), Outbox(ports, RELEASE_TIMEOUT)
-        self._timed_acquires = Outbox(ports)  # apart, because they are refused before format 8
-        self._turns = Outbox(ports, frees=True)  # apart, because their holders can drain a full disk
+        self._timed_acquires = Outbox(ports)  # Timed requests have their own outbox, because a cluster before format 8 refuses them.
+        # The locks of turns have their own outbox, because their holders can free space on a full disk.
+        self._turns = Outbox(ports, frees=True)
         self._check_at = math.inf
-        self._probing = False  # whether a probe is planned or under way
+        self._probing = False  # This is true while a probe is planned or under way.
         self._probe_at = math.inf
 
     @property
@@ -156,7 +158,7 @@ class LockRequests:
         item.again = item.asking
         if item.asking:
             return
-        if not item.sent:  # only the command that creates the request counts as a renewal
+        if not item.sent:  # Only the command that creates the request counts as a renewal.
             item.lease = HolderLease(item.ttl, self._ports.now())
         item.asking, item.retry_at = True, math.inf
         command = Acquire(item.name, self._node, self._process, item.number, item.ttl, item.wait != 0, int(self._wall() * 1000))
@@ -175,7 +177,7 @@ class LockRequests:
         if item.over:
             if item.sent:
                 self._release(item.number, item.name)
-        elif item.token:  # the stream has brought the lock already
+        elif item.token:  # The stream of changes has already delivered the lock.
             return
         elif isinstance(outcome, RETRYABLE) and (item.awaits_repair or outcome.reason != UNFIT):
             item.why, item.retry_at = str(outcome), self._ports.now() + RETRY_PAUSE
@@ -199,7 +201,7 @@ class LockRequests:
     def _ask_anew(self, item: LockItem) -> None:
         """Ask again for a request that was lost while its caller still waits."""
         self.holder.drop(item)
-        item.token, item.lease = 0, HolderLease(item.ttl, -math.inf)  # so that the node must confirm the next grant
+        item.token, item.lease = 0, HolderLease(item.ttl, -math.inf)  # With an expired lease, the node must confirm the next grant.
         item.sent = True
         self._ask(item)
 
@@ -236,7 +238,7 @@ class LockRequests:
         if isinstance(read.error, CoterieError) and read.error.reason == UNFIT:
             for item in tuple(self._items.values()):
                 if item.probes and item.entered and not item.asking:
-                    self._ask_anew(item)  # meets the refusal, or keeps its place if the node has recovered
+                    self._ask_anew(item)  # The new request is refused too, or keeps its place if the node has recovered.
 
     # -- the stream of changes --------------------------------------------------------------------------------------------------
 
@@ -249,14 +251,15 @@ class LockRequests:
                     self.holder.lose(item, "its lease has ended, or an operator broke the lock")
                 else:
                     self._ask_anew(item)
-        for item in tuple(self._items.values()) if message.snapshot else ():  # the snapshot may be older than an answer
+        # A snapshot may be older than an answer, so each difference is checked with the node.
+        for item in tuple(self._items.values()) if message.snapshot else ():
             if item.token and owned.get(item.number, ("", 0))[1] != item.token:
                 self.holder.verify(item)
             elif not item.token and item.number not in owned and item.retry_at == math.inf:
                 self._ask(item)
         for number, (name, token) in owned.items():
             if (item := self._items.get(number)) is None:
-                if number not in self._releasing:  # a request took effect after its caller had given up
+                if number not in self._releasing:  # A request took effect after its caller had given up.
                     self._release(number, name)
             elif token and not item.token:
                 self._granted(item, token)
@@ -277,7 +280,7 @@ class LockRequests:
             self._enter(item, LockTimeout(f"lock {item.name!r}: the caller no longer waits"))
         if item.token or (item.sent and not item.asking):
             self._release(item.number, item.name, partial(_left, item, reply))
-        else:  # `_asked` releases it, if there is anything to release
+        else:  # `_asked` releases the lock, if there is anything to release.
             reply.set(False)
 
     def _release(self, number: int, name: str, then: Then | None = None) -> None:

@@ -24,9 +24,9 @@ from coterie.state.messages import MapChanges, MapsConfirmed, StateRead, StopWat
 from coterie.state.ownership import MARGIN
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 
-FIRST_PATIENCE: Final = 2.0  # seconds to wait for a quorum before the copy begins with what is on this node's disk
-RETRY_PAUSE: Final = 0.5  # seconds before the copy asks again whether the node has caught up
-PATIENCE: Final = 10.0  # seconds for the view to get a change, if the request has no timeout, and to get the first data on a new node
+FIRST_PATIENCE: Final = 2.0  # The copy waits this many seconds for a quorum, and then begins with the data on this node's disk.
+RETRY_PAUSE: Final = 0.5  # After this many seconds, the copy asks again whether the node has caught up.
+PATIENCE: Final = 10.0  # A view has this many seconds to get a change whose request has no timeout, or to get the first data on a new node.
 
 
 @attrs.frozen
@@ -49,7 +49,7 @@ class _Request(NamedTuple):
 
 class _Received(NamedTuple):
     stream: _Stream
-    message: MapChanges | MapsConfirmed | CoterieError  # an error: the node has refused the stream
+    message: MapChanges | MapsConfirmed | CoterieError  # An error means that the node has refused the stream.
     time: float
 
 
@@ -70,7 +70,7 @@ class _Stream:
         return answer
 
     def ask_for(self, message: MapChanges | MapsConfirmed | CoterieError, reply: LightFuture) -> None:
-        if self.ended:  # so that the node stops sending
+        if self.ended:  # The error makes the node stop sending.
             reply.fail(pykka.ActorDeadError(f"{self._actor} has ended this stream"))
         else:
             self._actor.ask_for(_Received(self, message, clock.now()), reply)
@@ -86,7 +86,8 @@ class _Stream:
 
     def local_time(self, confirmed: float) -> float:
         """Convert a time that the node has given relative to the last answer."""
-        return self.answered_at + confirmed - abs(confirmed) * MARGIN  # the clock of a client's node may have another speed
+        # The margin is needed because the clock of a client's node may run at another speed.
+        return self.answered_at + confirmed - abs(confirmed) * MARGIN
 
 
 class MapCopies(Actor[_Request | _Received]):
@@ -151,7 +152,7 @@ class MapCopies(Actor[_Request | _Received]):
             self.node_ref.ask(StopWatch(stream), block=False)
 
     def watch_ages(self) -> None:
-        """Ask for `MapsConfirmed`, which the node has shown that it knows."""
+        """Ask for `MapsConfirmed`."""
         self._ages = self._ages or self.open("", self._confirmed)
 
     def _confirmed(self, message: MapChanges | MapsConfirmed | CoterieError) -> None:
@@ -161,7 +162,7 @@ class MapCopies(Actor[_Request | _Received]):
             for copy in self._copies:
                 if copy.current and copy.name not in behind:
                     copy.confirm(message.revision, when)
-        elif not isinstance(message, MapChanges) or message.snapshot:  # refused, or the node is now an older one
+        elif not isinstance(message, MapChanges):  # The node has refused the watch.
             self.close(self._ages)
             self._ages = None
 
@@ -181,16 +182,16 @@ class MapCopy:
     def __init__(self, actor: MapCopies, name: str, decode: Callable[[bytes], object], view: View[Any]) -> None:
         self._actor, self.name, self._decode, self._view = actor, name, decode, view
         self.current = False
-        self._active = False  # whether it has a stream, or tries to get one
+        self._active = False  # This is true while the copy has a stream, or tries to get one.
         self._stream: _Stream | None = None
-        self._retry_at = math.inf  # when to open a stream again
-        self._confirmed = False  # whether the node had caught up when it opened the stream
-        self._patient_until = time.monotonic() + PATIENCE  # until then, a node without any data may only be new
+        self._retry_at = math.inf  # The copy opens a stream again at this monotonic time.
+        self._confirmed = False  # This is true if the node had caught up when the stream was opened.
+        self._patient_until = time.monotonic() + PATIENCE  # Until this time, a node without any data may simply be new.
         self._watches: list[Watch[object]] = []
         self._loading: list[LightFuture] = []
         self._reaching: list[tuple[Reach, LightFuture]] = []
         self._repeats = Repeats(FAILURES_EVERY)
-        self._parts: dict[str, object] = {}  # the values of a snapshot that is arriving
+        self._parts: dict[str, object] = {}  # This collects the values of a snapshot that arrives in parts.
 
     # -- in any thread --------------------------------------------------------------------------------------------------------
 
@@ -202,7 +203,7 @@ class MapCopy:
         return self._actor.ref.is_alive()
 
     def ask(self, message: Load | Reach | Follow, block: bool = True) -> Any:
-        if block and self._actor.in_own_thread:  # it would wait for itself
+        if block and self._actor.in_own_thread:  # The actor would wait for itself.
             raise InvalidRequest(f"map {self.name!r}: its view can't load while a value of another map is decoded; read the view earlier")
         return self._actor.ref.ask(_Request(self, message), block=block)
 
@@ -217,7 +218,8 @@ class MapCopy:
 
     def answer(self, message: Load | Reach | Follow, reply: LightFuture) -> object:
         if isinstance(message, Reach):
-            if message.revision <= self._view._revision or not self._active:  # a later load begins with a linearizable read
+            # An inactive copy needs no wait, because a later load begins with a linearizable read.
+            if message.revision <= self._view._revision or not self._active:
                 return None
             self._reaching.append((message, reply))
             self._actor.timed.add(self)
@@ -281,7 +283,7 @@ class MapCopy:
         self._actor.timed.add(self)
 
     def _open(self, caught_up: LightFuture) -> None:
-        if isinstance(caught_up.error, pykka.ActorDeadError) and not self._actor.node_ref.is_alive():  # the cluster was stopped
+        if isinstance(caught_up.error, pykka.ActorDeadError) and not self._actor.node_ref.is_alive():  # The cluster was stopped.
             self._actor.ref.stop(block=False)
             return
         self._confirmed = caught_up.error is None
@@ -314,14 +316,14 @@ class MapCopy:
             self._receive_part(message)
             return
         if not message.live:
-            self._confirmed = False  # the node may have ended, and the next one may not have caught up
+            self._confirmed = False  # The node may have ended, and the next node may not have caught up.
             view._live, view._confirmed_at = False, min(view._confirmed_at, clock.now())
         if message.snapshot:
             if message.revision < view._revision and not self._confirmed:
-                self.catch_up()  # the node has restarted, and lacks the latest changes
+                self.catch_up()  # The node has restarted, and lacks the latest changes.
                 return
             if message.revision == 0 and not (self._confirmed or view._loaded) and time.monotonic() < self._patient_until:
-                self._retry()  # the node is new, and may have no data yet
+                self._retry()  # The node is new, and may have no data yet.
                 return
         if message.snapshot:
             self._confirmed = False
@@ -330,7 +332,7 @@ class MapCopy:
             for key, value, revision, expired in message.changes:
                 self._change(key, value, revision, expired)
             view._revision = max(view._revision, message.revision)
-        self._note_age(message)  # only now, because the copy gets no changes after it has refused a snapshot
+        self._note_age(message)  # The age is updated only now, because the copy gets no changes after it has refused a snapshot.
         if message.snapshot and not view._loaded:
             view._loaded = True
             self._answer(self._loading)
@@ -338,9 +340,8 @@ class MapCopy:
         reached = [answer for reach, answer in self._reaching if reach.revision <= view._revision]
         self._reaching = [each for each in self._reaching if each[0].revision > view._revision]
         self._answer(reached)
-        self.current = message.grouped
-        if message.grouped:
-            self._actor.watch_ages()
+        self.current = True
+        self._actor.watch_ages()
 
     def confirm(self, revision: int, when: float) -> None:
         """Note that the map has not changed up to this revision and time."""
@@ -368,8 +369,6 @@ class MapCopy:
         if message.confirmed is not None and self._stream is not None:
             # A restarted node may know nothing, but the copy is no older than before.
             view._confirmed_at = max(min(view._confirmed_at, clock.now()), self._stream.local_time(message.confirmed))
-        elif message.live:  # a node of version 0.1.0 says only that it follows a leader
-            view._confirmed_at = math.inf
         view._live = message.live
 
     def _change(self, key: str, data: bytes | None, revision: int, expired: bool) -> None:
@@ -393,7 +392,7 @@ class MapCopy:
         return Snapshot(Values(dict(self._view._values)), self._view._revision)
 
     def _follow(self, watch: Watch[object]) -> None:
-        self._watches = [other for other in self._watches if not other.closed]  # otherwise they stay until the next change
+        self._watches = [other for other in self._watches if not other.closed]  # Closed watches would otherwise stay until the next change.
         self._watches.append(watch)
         if self._view._loaded:
             watch.offer(self._snapshot())

@@ -10,7 +10,7 @@ def shortened(text: str, most: int) -> str:
     data = text.encode(errors="surrogatepass")
     if 0 < len(data) < most and data.decode(errors="ignore") == text:
         return text
-    # Exactly `most` bytes, so that it differs from each text that stays as it is.
+    # The result has exactly `most` bytes, so that it differs from every text that is returned unchanged.
     digest = hashlib.sha256(data).hexdigest()
     room = most - len(digest)
     return text[:room].encode("ascii", "replace").decode().ljust(room, "#") + digest

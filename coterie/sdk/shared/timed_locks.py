@@ -17,7 +17,7 @@ from typing import Final
 
 import msgpack
 
-from coterie.actors.errors import UNFIT, InvalidRequest, LockTimeout, NoQuorum, VersionMismatch
+from coterie.actors.errors import UNFIT, LockTimeout, NoQuorum
 from coterie.actors.host_process import forks
 from coterie.actors.runtime import clock
 from coterie.actors.runtime.durations import LONGEST
@@ -27,8 +27,9 @@ from coterie.sdk.link import Link
 from coterie.sdk.link.busy import diagnose
 from coterie.sdk.shared.keeper import LeaveLock, Locks, Take, TaskLock
 from coterie.sdk.shared.lock_requests import RETRY_PAUSE, RETRYABLE
-from coterie.state import standing
-from coterie.state.commands import Done, ExtendLock, decode_result
+from coterie.state import work_origin
+from coterie.state.codec import decode_result
+from coterie.state.commands import Done, ExtendLock
 from coterie.state.messages import StateRead, request
 from coterie.state.ownership import CLAIM_WITHIN, TIMED_TTL, UNTIMED_TTL
 
@@ -54,12 +55,7 @@ class TimedLocks:
         deadline = clock.now() + limit
         item = self._take_if_free(name, ttl, timeout, max(patience, limit))
         while item is None and (left := deadline - clock.now()) > 0:
-            try:
-                item = self._request(name, left, ttl, CLAIM_WITHIN, patience)
-            except (InvalidRequest, VersionMismatch):
-                if timeout:
-                    raise
-                return self._request(name, left, ttl, 0.0, patience)  # before format 8, no grant can have a timeout
+            item = self._request(name, left, ttl, CLAIM_WITHIN, patience)
             if item is not None and not self._claim(item, timeout, patience):
                 item = None
         return item
@@ -83,18 +79,19 @@ class TimedLocks:
                     raise NoQuorum(f"lock {name!r} was not taken: {error}") from None
 
     def _request(self, name: str, wait: float, ttl: float, timeout: float, patience: float) -> TaskLock | None:
-        item = self._locks.request(name, wait, ttl, object())  # a thread may wait for the timeout of its own lock
+        # The request gets a new task identity, because a thread may wait for the timeout of its own lock.
+        item = self._locks.request(name, wait, ttl, object())
         item.timeout = timeout
         item.patience = patience
         queues = wait > 0
-        # An error would break a task's workflow, and a client moves to another node.
+        # Tasks and clients wait for a repair: an error would break a task's workflow, and a client can move to another node.
         item.awaits_repair = (queues and _in_task()) or is_client(item.owned.process)
         item.probes = queues and not item.awaits_repair
         try:
             item.keeper.ask(Take(item))
-            item.gone.on_done(partial(_abandon, item))  # a holder that relies on the timeout never releases
+            item.gone.on_done(partial(_abandon, item))  # A holder that relies on the timeout never releases the lock itself.
         except LockTimeout:
-            if item.answered and (wait or not item.token):  # a grant without a wait shows that the lock was free
+            if item.answered and (wait or not item.token):  # A grant without a wait shows that the lock was free.
                 return None
             if not queues and (item.asking or item.sent):
                 _warn_client(item)
@@ -123,7 +120,7 @@ class TimedLocks:
             return False
         try:
             held = bool(item.keeper.ask(LeaveLock(item)))
-        except BaseException:  # from a signal handler. The keeper would renew the lock forever
+        except BaseException:  # A signal handler has raised. Without `_abandon`, the keeper would renew the lock forever.
             _abandon(item)
             raise
         if item.unreleased:
@@ -147,12 +144,12 @@ class TimedLocks:
 
 
 def _in_task() -> bool:
-    return standing.of_caller() != standing.NEW
+    return work_origin.of_caller() != work_origin.NEW
 
 
 def _warn_client(item: TaskLock) -> None:
     """Warn of a pending release now, since a process may end without exit handlers."""
-    if is_client(item.owned.process):  # a node releases the locks of its own host
+    if is_client(item.owned.process):  # Only a client needs the warning, because a node releases the locks of its own host.
         LOG.warning(
             "lock %r may still be taken, because the cluster has not answered. This client keeps trying to release it. "
             "If it exits first, and `coterie locks` still shows the process %s as the holder, run `coterie locks break %s`",

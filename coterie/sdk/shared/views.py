@@ -16,14 +16,13 @@ from coterie.actors.host_process import forks
 from coterie.actors.messages import to_seconds
 from coterie.actors.runtime import clock
 from coterie.actors.runtime.durations import Duration
-from coterie.moved import pickled_as_in_0_10
 
 T = TypeVar("T")
 D = TypeVar("D")
 
-RESOLUTION: Final = 1.0  # seconds below which `View.age` is 0; the node confirms its copy twice in this time
-MAX_WAITING: Final = 10_000  # changes that may wait for the reader of a watch, before it gets a Snapshot instead
-MAX_WAITING_BYTES: Final = 64 << 20  # of their encoded values
+RESOLUTION: Final = 1.0  # Below this many seconds, `View.age` is 0. The node confirms its copy twice in this time.
+MAX_WAITING: Final = 10_000  # If more changes than this wait for the reader of a watch, the reader gets a Snapshot instead.
+MAX_WAITING_BYTES: Final = 64 << 20  # The encoded values of the waiting changes may total this many bytes.
 
 
 class Values(Mapping[str, T]):
@@ -181,7 +180,7 @@ class View(Values[T]):
         return 0.0 if age < RESOLUTION and self._live else age
 
     def __getitem__(self, key: str) -> T:
-        if forks.pid != getpid():  # faster than the call
+        if forks.pid != getpid():  # This comparison is faster than calling `forks.notice` each time.
             forks.notice()
         try:
             value: T = self._values[key]
@@ -236,10 +235,10 @@ class Watch(Iterator[Change[T]], Generic[T]):
     def __init__(self, copy: Any) -> None:
         self._copy = copy
         self._changed = threading.Condition()
-        self._waiting: deque[tuple[Change[T], int]] = deque()  # with the bytes of their values
+        self._waiting: deque[tuple[Change[T], int]] = deque()  # Each change is stored with the size of its value in bytes.
         self._size = 0
         self._behind = self._closed = False
-        self._begun = False  # the reader has got its first Snapshot
+        self._begun = False  # This is true once the reader has got its first Snapshot.
         self._error: BaseException | None = None
         self._wake: Callable[[], object] = lambda: None
         self._follow()
@@ -346,8 +345,3 @@ class Follow:
     """Send the map and its changes to a watch."""
 
     watch: Watch[Any]
-
-
-# This comes last. From the first call on, a thread that unpickles finds this module at once, and so it must be complete.
-for _class in (Values, Snapshot, Put, Deleted, Expired, Entry):
-    pickled_as_in_0_10(_class)

@@ -44,10 +44,10 @@ REPORT_INTERVAL: Final = 0.05  # least seconds between two reports of progress
 Answer = TypeVar("Answer", Lease, Verdict)
 
 
-def main(descriptor: int, path_in_worker: Callable[[str], str] | None = None) -> None:
-    """Serve the worker behind a socket. `Channel` explains `path_in_worker`."""
+def main(descriptor: int) -> None:
+    """Serve the worker behind a socket."""
     os.set_inheritable(descriptor, False)
-    channel = Channel(socket.socket(fileno=descriptor), path_in_worker)
+    channel = Channel(socket.socket(fileno=descriptor))
     forks.reset_after_fork(channel.close)  # a fork of a function must not write between our messages
     with contextlib.suppress(AttributeError, OSError, RuntimeError, ValueError):  # there is no standard error
         faulthandler.enable()  # the line of a crash is in no other message

@@ -9,7 +9,6 @@ from typing import Annotated, Final, NamedTuple
 
 import msgspec
 
-from coterie.proto.formats import FORMAT_12
 from coterie.state.durable.asks import Party
 from coterie.state.durable.key_tables import Head
 from coterie.state.durable.table import ActorTable
@@ -42,9 +41,9 @@ decode_queues: Final = msgspec.msgpack.Decoder(Queues | None).decode
 
 
 def answer(table: ActorTable, data: bytes) -> Queues | None:
-    """Return None for an unknown actor, or before format 12. Raises DecodeError."""
+    """Return None for an unknown actor. Raises DecodeError."""
     name, wanted = _REQUEST.decode(data)
-    if table.format < FORMAT_12 or (actor := table.get(name)) is None:
+    if (actor := table.get(name)) is None:
         return None
     calls = WaitingCalls(table)
     has_waits = any(table.waits.values())

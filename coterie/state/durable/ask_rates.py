@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Final, NamedTuple
 
-from coterie.state.durable.commands import ActorRecord
+from coterie.state.durable.replies import ActorRecord
 
 # At least this many seconds pass between two samples. A node makes a report every five seconds, and for each status request.
 INTERVAL: Final = 4.0
@@ -103,7 +103,7 @@ def why_overloaded(rates: Rates, has_keys: bool, callee: str) -> str:
     if callee:
         remedy = f"its calls wait for the actor {callee!r}, so check that one first; otherwise, {remedy}"
     parts = [f"it gets {_rate(rates.offered)} asks a second, and answers {_rate(rates.answered)}", f"{rates.waiting:,} wait"]
-    if rates.refused or rates.timed_out:  # Senders of 0.8.0 report no timeouts, so we omit these rates if both are 0, which would mislead.
+    if rates.refused or rates.timed_out:
         parts.append(f"{_rate(rates.refused)} a second are refused, and {_rate(rates.timed_out)} time out")
     return f"is overloaded: {'; '.join(parts)}; {remedy}"
 

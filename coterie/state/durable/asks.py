@@ -13,7 +13,8 @@ from typing import Final, NamedTuple, Protocol
 import msgspec
 
 from coterie.proto.formats import FORMAT_11, FORMAT_14
-from coterie.state.durable.commands import (
+from coterie.state.durable.grants import Clock
+from coterie.state.durable.messages import (
     CHANGED,
     DEADLOCK,
     DEADLOCK_AFTER_SENDING,
@@ -21,14 +22,12 @@ from coterie.state.durable.commands import (
     REFUSED,
     Ask,
     Output,
-    fields_in,
-    id_is_used,
     key_in,
     label_in,
     method_in,
 )
-from coterie.state.durable.grants import Clock
 from coterie.state.durable.receipts import Receipts, Settled
+from coterie.state.durable.replies import fields_in, id_is_used
 from coterie.state.table_kinds import REBUILT, Kind, Scope
 from coterie.state.tables import Table, Tables, number_key, pack, text_key
 

@@ -15,24 +15,16 @@ import msgspec
 from coterie.proto.record_batch import MESSAGE_ID_HEADER
 from coterie.state.durable.asks import Party
 from coterie.state.durable.calls import Tally
-from coterie.state.durable.commands import (
-    KEPT_TEXT,
-    UNTIL_RETRY,
-    Cut,
-    Identity,
-    Message,
-    cut,
-    label_in,
-    unknown_actor,
-    wrong_address,
-)
 from coterie.state.durable.history_queries import arguments_contain, data_contains
 from coterie.state.durable.history_tables import Draft
 from coterie.state.durable.journal_entries import journal_key
+from coterie.state.durable.journal_values import KEPT_TEXT, Cut, cut
 from coterie.state.durable.key_queries import Outcome, needs_retry, outcomes_of, retry_time
 from coterie.state.durable.key_tables import Head
 from coterie.state.durable.keys import Keys
+from coterie.state.durable.messages import UNTIL_RETRY, Identity, Message, label_in
 from coterie.state.durable.repairs import id_of_message
+from coterie.state.durable.replies import unknown_actor, wrong_address
 from coterie.state.durable.table import ActorTable
 from coterie.state.durable.wait_queries import ShownWait, some_waits
 

@@ -13,7 +13,7 @@ from msgspec import Meta
 
 from coterie.proto.formats import FORMAT_11
 from coterie.state.declarations import Effect, declare
-from coterie.state.durable.commands import Name, Number
+from coterie.state.durable.messages import Name, Number
 from coterie.transport.tokens import Role
 
 # These values are part of the protocol.

@@ -13,10 +13,12 @@ from coterie.proto.formats import FORMAT_13
 from coterie.proto.record_batch import KEY_HEADER
 from coterie.state.commands import Refused, Result, Stepped
 from coterie.state.durable.asks import Party
-from coterie.state.durable.commands import ENDED, ActorRecord, Identity, Message, Output, Run, Waiting, size_of
+from coterie.state.durable.journal_values import Run
 from coterie.state.durable.keys import GRANT_MESSAGES
 from coterie.state.durable.mailbox import PAGE_BYTES, PAGE_MESSAGES
+from coterie.state.durable.messages import ENDED, Identity, Message, Output, Waiting, size_of
 from coterie.state.durable.repairs import CancelMessage, CancelOutcome, Cancels, SignalMessage, id_of_message
+from coterie.state.durable.replies import ActorRecord
 from coterie.state.durable.table import ActorTable
 from coterie.state.durable.tombstones import removed_at, tombstone_for
 
@@ -71,7 +73,7 @@ def _why_unable(table: ActorTable, actor: ActorRecord) -> str:
     if max((worker.reads for worker in workers), default=actor.reads) < FORMAT_13:
         return f"the actor {actor.name!r} has last run in a process of 0.9.0 or earlier; {_UPGRADE}"
     if not actor.finish:
-        return f"the actor {actor.name!r} can't cancel messages; register its class with finish=True, or use `coterie actors skip`"
+        return f"the actor {actor.name!r} has last run in a process before 0.12.0, whose class can't cancel messages; upgrade it, or use `coterie actors skip`"
     return ""
 
 

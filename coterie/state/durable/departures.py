@@ -13,8 +13,9 @@ from typing import Final, NamedTuple
 from coterie.state.commands import Refused, Result, Stepped
 from coterie.state.durable import paths
 from coterie.state.durable.asks import Party
-from coterie.state.durable.commands import Departure, EventKind, Identity, Mark, MarkKind, Message, Notes, PathEvent, PathNote, mark_of
 from coterie.state.durable.journal_entries import Journal
+from coterie.state.durable.journal_values import Departure, EventKind, Mark, MarkKind, Notes, PathEvent, PathNote, mark_of
+from coterie.state.durable.messages import Identity, Message
 from coterie.state.durable.repairs import AcceptPath
 from coterie.state.durable.row_imports import misaddressed
 from coterie.state.durable.table import ActorTable

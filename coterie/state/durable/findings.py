@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from coterie.state.durable.commands import SAME_NAMES
+from coterie.state.durable.journal_values import SAME_NAMES
 from coterie.transport.escaping import as_argument
 
 UNUSED: Final = " has ended without the outcome of "
@@ -15,7 +15,6 @@ REORDERED: Final = " has run again, and has got its outcomes in another order, b
 DEADLOCKED: Final = " has ended with Deadlock after "
 CANCELLED: Final = " has ended with CallCancelled after "
 FORGOTTEN: Final = " keeps failing outside its asks and steps, so its next attempt forgets the failure of "
-_STRICT: Final = "; with strict=True, a retry never leaves its path"
 _MARKERS: Final = (UNUSED, REORDERED, DEADLOCKED, CANCELLED, FORGOTTEN)
 
 
@@ -33,11 +32,11 @@ def explain(note: str) -> str:
     # counts, because a step's name later in the text may contain another.
     marker = min(_MARKERS, key=lambda each: (note + each).index(each))
     if marker == REORDERED:
-        return f"may have decided a race anew: {note}; check its state, and move the waits of its tasks into steps{_STRICT}"
+        return f"may have decided a race anew: {note}; check its state, and move the waits of its tasks into steps"
     if marker == DEADLOCKED:
         return f"has left a message half done: {note}; check its state, and catch Deadlock, or let one actor of the circle use tell"
     if marker == CANCELLED:
         return f"has left a message half done: {note}; check those effects, and catch CallCancelled to undo them"
     if marker == FORGOTTEN:
-        return f"may finish work that it has undone: {note}; check its effects, and undo work only after give_up_after{_STRICT}"
-    return f"may have repeated an effect: {note}, which an earlier attempt had begun; {SAME_NAMES}{_STRICT}"
+        return f"may finish work that it has undone: {note}; check its effects, and undo work only after give_up_after"
+    return f"may have repeated an effect: {note}, which an earlier attempt had begun; {SAME_NAMES}"

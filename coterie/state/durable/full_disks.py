@@ -11,7 +11,6 @@ from itertools import islice
 from typing import Final
 
 from coterie.actors.replication.messages import Topology
-from coterie.proto.formats import FORMAT_14
 from coterie.state.durable.commands import FireWaits
 from coterie.state.durable.journal_entries import journal_key
 from coterie.state.durable.repairs import DiscardImport
@@ -88,7 +87,7 @@ class StoppedImports:
         self._leads = topology.leads
 
     def wake_at(self, table: ActorTable) -> float:
-        return self._check_at if self._leads and table.keyed and table.format >= FORMAT_14 else math.inf
+        return self._check_at if self._leads and table.keyed else math.inf
 
     def check(self, table: ActorTable, now: float) -> None:
         if now < self.wake_at(table):

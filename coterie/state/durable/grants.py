@@ -12,9 +12,10 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from coterie.proto.formats import FORMAT_9, FORMAT_11, FORMAT_12, FORMAT_13, FORMAT_14
-from coterie.state.durable.commands import ActorRecord, label_in
+from coterie.proto.formats import FORMAT_9, FORMAT_11, FORMAT_12, FORMAT_13, FORMAT_14, FORMAT_15
 from coterie.state.durable.key_tables import ASKED, AWAITED, COMMON, Head, KeyRows, SideLine
+from coterie.state.durable.messages import label_in
+from coterie.state.durable.replies import ActorRecord
 from coterie.state.tables import text_key
 
 # One command moves at most this many keys from one waiting line to the lines of single workers. It moves at most as many to side lines,
@@ -92,12 +93,14 @@ class Grants(dict[str, Grant]):
         needs_format_11: Callable[[Head], bool],
         has_marks: Callable[[Head], bool],
         is_strict: Callable[[Head], bool],
+        is_adopted: Callable[[Head], bool],
     ) -> None:
         super().__init__()
         self._is_awaited = is_awaited
         self._needs_format_11 = needs_format_11
         self._has_marks = has_marks
         self._is_strict = is_strict
+        self._is_adopted = is_adopted
         self._record = record
         self._rows = rows
         self._clock = clock
@@ -137,6 +140,8 @@ class Grants(dict[str, Grant]):
 
     def fit_for(self, head: Head) -> Collection[Worker]:
         """Return the workers that would find all rows and outcomes of a key."""
+        if self._needs_format_15(head):
+            return [worker for worker in self.workers.values() if worker.reads >= FORMAT_15]
         if self._needs_format_14(head):
             return [worker for worker in self.workers.values() if worker.reads >= FORMAT_14]
         if self._needs_format_13(head):
@@ -144,6 +149,12 @@ class Grants(dict[str, Grant]):
         if self._earlier and self._clock.format >= FORMAT_11 and self._needs_format_11(head):
             return [worker for worker in self.workers.values() if worker.keeps_outcomes]
         return self.workers.values()
+
+    def _needs_format_15(self, head: Head) -> bool:
+        for worker in self.workers.values():
+            if worker.reads < FORMAT_15:
+                return self._clock.format >= FORMAT_15 and self._is_adopted(head)
+        return False
 
     def _needs_format_14(self, head: Head) -> bool:
         for worker in self.workers.values():

@@ -24,35 +24,16 @@ from coterie.proto.record_batch import (
     TIMER_HEADER,
 )
 from coterie.state.durable.asks import Asks, Party
-from coterie.state.durable.commands import (
-    KEPT_STEPS,
-    KEPT_TEXT,
-    ActorRecord,
-    Checkpoint,
-    Cut,
-    Identity,
-    KeyCommit,
-    Mail,
-    MarkKind,
-    Message,
-    Output,
-    Run,
-    Step,
-    Tick,
-    Waiting,
-    cut,
-    key_in,
-    kind_of_wait,
-    label_in,
-    mark_of,
-    seq_of,
-)
+from coterie.state.durable.commands import Checkpoint, KeyCommit
 from coterie.state.durable.grants import Clock
 from coterie.state.durable.history_tables import Draft, HistoryRows, PastAttempt, PastStep, Record, Sender, class_of, of_erased_sender
 from coterie.state.durable.history_waits import PastWaits
 from coterie.state.durable.journal_entries import Entry, journal_key
+from coterie.state.durable.journal_values import KEPT_STEPS, KEPT_TEXT, Cut, MarkKind, Run, Step, cut, kind_of_wait, mark_of
 from coterie.state.durable.journals import Journals
 from coterie.state.durable.letters import failed_mail
+from coterie.state.durable.messages import Identity, Mail, Message, Output, Tick, Waiting, key_in, label_in, seq_of
+from coterie.state.durable.replies import ActorRecord
 from coterie.state.tables import Tables, text_key
 
 # These limits are part of the protocol.

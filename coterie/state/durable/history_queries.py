@@ -12,9 +12,11 @@ from typing import Annotated, Final
 import msgspec
 
 from coterie.proto.shown_arguments import kept_arguments_text
-from coterie.state.durable.commands import HISTORY_BUDGET, KEPT_TEXT, METHOD, TIMED_WAITS, Cut, unknown_actor, wrong_address
 from coterie.state.durable.findings import raises_warning
 from coterie.state.durable.history_tables import HistoryRows, PastStep, Record
+from coterie.state.durable.journal_values import HISTORY_BUDGET, KEPT_TEXT, TIMED_WAITS, Cut
+from coterie.state.durable.messages import METHOD
+from coterie.state.durable.replies import unknown_actor, wrong_address
 from coterie.state.durable.table import ActorTable
 from coterie.state.tables import Table, pack, text_key
 

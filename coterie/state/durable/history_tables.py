@@ -14,7 +14,8 @@ from typing import Final, NamedTuple
 import msgspec
 
 from coterie.state.durable.asks import Party
-from coterie.state.durable.commands import HISTORY_BUDGET, ActorRecord, Cut
+from coterie.state.durable.journal_values import HISTORY_BUDGET, Cut
+from coterie.state.durable.replies import ActorRecord
 from coterie.state.table_kinds import DIGEST_BYTES, REBUILT, Copied, Kind, Scope
 from coterie.state.tables import END, Table, Tables, pack, text_key
 

@@ -10,9 +10,10 @@ from functools import cached_property
 
 from coterie.proto.record_batch import MAX_NAME
 from coterie.state.durable import paths
-from coterie.state.durable.commands import DROPPED, KEPT_TEXT, SIGNALLED, TIMED_WAITS, EventKind, MarkKind, Output, cut, mark_of
 from coterie.state.durable.history_tables import PastStep
 from coterie.state.durable.journal_entries import Entry
+from coterie.state.durable.journal_values import DROPPED, KEPT_TEXT, SIGNALLED, TIMED_WAITS, EventKind, MarkKind, cut, mark_of
+from coterie.state.durable.messages import Output
 
 
 class PastWaits:

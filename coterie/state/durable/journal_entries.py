@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from coterie.state.durable.asks import Party
-from coterie.state.durable.commands import Identity
+from coterie.state.durable.messages import Identity
 from coterie.state.table_kinds import REBUILT, Kind, Scope
 from coterie.state.tables import Table, number_key, pack, text_key
 

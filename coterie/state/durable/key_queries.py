@@ -11,20 +11,21 @@ from typing import Annotated, Final, Literal, NamedTuple
 import msgspec
 
 from coterie.proto.dead_letter import LETTER_ID
-from coterie.proto.formats import FORMAT_12
 from coterie.state.commands import Progress
 from coterie.state.durable import ask_queues, awaited_keys, paths, resting_callees, stuck_callees
 from coterie.state.durable.asks import Party
-from coterie.state.durable.commands import OVERHEAD, UNTIL_RETRY, Message, kind_of_wait, mark_of, size_of, unknown_actor, wrong_address
 from coterie.state.durable.grants import Grant
 from coterie.state.durable.history_tables import Draft
 from coterie.state.durable.history_waits import PastWaits
 from coterie.state.durable.journal_entries import Journal
+from coterie.state.durable.journal_values import kind_of_wait, mark_of
 from coterie.state.durable.key_tables import Head, row_key
 from coterie.state.durable.keys import Keys
 from coterie.state.durable.letters import place_of
 from coterie.state.durable.mailbox import PAGE_BYTES
+from coterie.state.durable.messages import OVERHEAD, UNTIL_RETRY, Message, size_of
 from coterie.state.durable.operations import progress_of_first
+from coterie.state.durable.replies import unknown_actor, wrong_address
 from coterie.state.durable.row_queries import PAGE_ROWS, RowPage, first_pages
 from coterie.state.durable.table import ActorTable
 from coterie.state.durable.timers import Timer, Timers, timer_key
@@ -102,7 +103,7 @@ class Activity(NamedTuple):
 
 
 class KeyDetails(NamedTuple):
-    """For operators. `KeyReport` can't grow, since 0.7.0 would refuse it."""
+    """For operators. `KeyReport` can't grow, since the oldest peer would refuse it."""
 
     report: KeyReport
     outcomes: list[Outcome]
@@ -215,7 +216,7 @@ def _details(table: ActorTable, query: _KeyQuery) -> KeyDetails:
     activity = activity._replace(
         is_paused=bool(table[query.name].paused_at),
         progress=progress_of_first(table, Party(query.name, query.key)),
-        skips_by_id=table.format >= FORMAT_12 and not table[query.name].topics,
+        skips_by_id=not table[query.name].topics,
     )
     details = KeyDetails(report, sorted(found[:MAX_OUTCOMES], key=lambda each: each[:3]), len(found) > MAX_OUTCOMES, activity)
     details = details._replace(waits=tuple(some_waits(table, Party(query.name, query.key))))

@@ -12,8 +12,9 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from coterie.state.durable.commands import LARGE_STATE, Attempt, RowChanges, Shelf, Waiting, size_of
 from coterie.state.durable.followed import Followed
+from coterie.state.durable.messages import LARGE_STATE, Attempt, Waiting, size_of
+from coterie.state.durable.row_values import RowChanges, Shelf
 from coterie.state.durable.user_rows import Owner, UserRows
 from coterie.state.table_kinds import REBUILT, Kind, Scope
 from coterie.state.tables import Table, Tables, number_key, pack, text_key

@@ -15,33 +15,28 @@ import msgspec
 from coterie.proto.formats import FORMAT_11, FORMAT_12, FORMAT_13, FORMAT_14
 from coterie.proto.record_batch import BUDGET_HEADER, IDENTITY_HEADER, KEY_HEADER
 from coterie.state.durable.asks import Asks, Party
-from coterie.state.durable.commands import (
-    SUSPICIOUS,
-    TIMED_WAITS,
-    ActorRecord,
-    GrantedKey,
-    Identity,
-    KeyCommit,
-    KeyCommits,
-    Mail,
-    Message,
-    SendMail,
-    Shelf,
-    TimerChange,
-    Waiting,
-    fields_in,
-    has_identity,
-    is_new_tick,
-    is_of_format_11,
-    size_of,
-)
+from coterie.state.durable.commands import KeyCommit, KeyCommits, SendMail
 from coterie.state.durable.followed import Followed
 from coterie.state.durable.grants import Clock, Grant, Grants, KeysGranted, Worker
+from coterie.state.durable.journal_values import TIMED_WAITS
 from coterie.state.durable.journals import Journals
 from coterie.state.durable.key_tables import Counters, Head, KeyRows, row_key
+from coterie.state.durable.messages import (
+    SUSPICIOUS,
+    Identity,
+    Mail,
+    Message,
+    TimerChange,
+    Waiting,
+    has_identity,
+    is_new_tick,
+    size_of,
+)
 from coterie.state.durable.outputs import Outputs
 from coterie.state.durable.receipts import owner_of
+from coterie.state.durable.replies import ActorRecord, GrantedKey, fields_in
 from coterie.state.durable.row_budget import restricts
+from coterie.state.durable.row_values import Shelf
 from coterie.state.durable.schedule import Schedule
 from coterie.state.durable.timers import Due, Timers
 from coterie.state.durable.tombstones import has_run_removed, removed_at
@@ -88,6 +83,7 @@ class Keys:
             self._needs_format_11,
             self._has_marks,
             self._is_strict,
+            self._is_adopted,
         )
         self._post = post
         self._clock = post.clock
@@ -110,13 +106,10 @@ class Keys:
 
     def _granted_key(self, grant: Grant) -> GrantedKey:
         head = self.rows.head(grant.key)
-        is_new = self.grants.workers[grant.lock].keeps_outcomes
         messages: list[Message] = []
         size = 0
         for waiting in islice(self.rows.messages(head), GRANT_MESSAGES):
-            if not is_new and is_of_format_11(waiting.message):
-                break
-            messages.append(self._checked(head, waiting.message) if messages else self.first(head, waiting.message, is_new))
+            messages.append(self._checked(head, waiting.message) if messages else self.first(head, waiting.message, is_new=True))
             size += size_of(waiting.message)
             if size > GRANT_BYTES:
                 break
@@ -149,6 +142,10 @@ class Keys:
     def _is_strict(self, head: Head) -> bool:
         identity = Identity.of(next(self.rows.messages(head)).message)
         return self._post.journals.is_strict(Party(self.record.name, head.key), identity.topic, identity.seq)
+
+    def _is_adopted(self, head: Head) -> bool:
+        identity = Identity.of(next(self.rows.messages(head)).message)
+        return self._post.journals.is_adopted(Party(self.record.name, head.key), identity.topic, identity.seq)
 
     def _has_marks(self, head: Head) -> bool:
         identity = Identity.of(next(self.rows.messages(head)).message)

@@ -7,7 +7,7 @@ from collections import Counter
 from typing import Final
 
 from coterie.proto.dead_letter import PREFIX
-from coterie.state.durable.commands import key_in, label_in
+from coterie.state.durable.messages import key_in, label_in
 from coterie.state.durable.outputs import LetterMade
 from coterie.state.ports import Ports
 from coterie.transport.escaping import as_argument, escaped

@@ -12,9 +12,10 @@ from typing import Annotated, Final
 
 import msgspec
 
-from coterie.state.durable.commands import Number, unknown_actor
 from coterie.state.durable.letters import Fate, Letter, first_letters
+from coterie.state.durable.messages import Number
 from coterie.state.durable.repairs import MAX_STEP, Rows
+from coterie.state.durable.replies import unknown_actor
 from coterie.state.durable.table import ActorTable
 
 QUERIES: Final = ("open_letters", "latest_letters", "letter_fates")

@@ -17,21 +17,10 @@ from coterie.actors.handler_messages import FOR_HANDLER, REQUEUED
 from coterie.proto.dead_letter import LETTER_ID, LETTER_TIMER, PREFIX, letter_headers
 from coterie.proto.formats import FORMAT_14
 from coterie.proto.record_batch import CALLER_HEADER, IDENTITY_HEADER, KEY_HEADER, NUMBER_HEADER, ORDER_HEADER, TIMER_HEADER
-from coterie.state.durable.commands import (
-    MAILBOX,
-    METHOD,
-    ActorRecord,
-    Identity,
-    Message,
-    Output,
-    Waiting,
-    key_in,
-    label_in,
-    seq_of,
-    size_of,
-)
 from coterie.state.durable.grants import Clock
 from coterie.state.durable.mailbox import PAGE_BYTES
+from coterie.state.durable.messages import MAILBOX, METHOD, Identity, Message, Output, Waiting, key_in, label_in, seq_of, size_of
+from coterie.state.durable.replies import ActorRecord
 from coterie.state.table_kinds import REBUILT, Kind, Scope
 from coterie.state.tables import Table, Tables, number_key, pack, text_key
 

@@ -9,8 +9,11 @@ import msgspec
 
 from coterie.proto.formats import FORMAT_10
 from coterie.proto.record_batch import NUMBER_HEADER, TIMER_HEADER
-from coterie.state.durable.commands import ActorRecord, Identity, Mail, Message, Notes, Page, SendMail, Waiting, size_of
+from coterie.state.durable.commands import SendMail
 from coterie.state.durable.grants import Clock
+from coterie.state.durable.journal_values import Notes
+from coterie.state.durable.messages import Identity, Mail, Message, Page, Waiting, size_of
+from coterie.state.durable.replies import ActorRecord
 from coterie.state.durable.timers import Timers
 from coterie.state.table_kinds import REBUILT, Kind, Scope
 from coterie.state.tables import Tables, number_key, pack, text_key

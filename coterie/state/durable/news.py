@@ -16,8 +16,9 @@ import msgspec
 
 from coterie.actors.errors import InvalidRequest, NoQuorum, Overloaded, StorageError
 from coterie.actors.runtime import LightFuture
-from coterie.state.durable.commands import Shelf, lost_to_damage, unknown_actor, wrong_address
 from coterie.state.durable.key_tables import KeyRows
+from coterie.state.durable.replies import lost_to_damage, unknown_actor, wrong_address
+from coterie.state.durable.row_values import Shelf
 from coterie.state.durable.user_rows import number_id, read_id
 from coterie.state.tables import pack
 

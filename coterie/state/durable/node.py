@@ -44,16 +44,18 @@ from coterie.state.durable import (
 )
 from coterie.state.durable.asks import Party
 from coterie.state.durable.cancels import cancels_for
-from coterie.state.durable.commands import MAX_MAIL, NEEDS_STRICT, GrantedKey, GrantPage, Number, Output, SentOutbox, Ticket, size_of
+from coterie.state.durable.commands import MAX_MAIL, SentOutbox
 from coterie.state.durable.full_disks import StoppedImports
 from coterie.state.durable.grants import KeysGranted
 from coterie.state.durable.key_tables import AWAITED
 from coterie.state.durable.letter_log import LetterLog
 from coterie.state.durable.mailbox import PAGE_BYTES
+from coterie.state.durable.messages import NEEDS_ADOPTION, NEEDS_STRICT, Number, Output, Ticket, size_of
 from coterie.state.durable.outbox import OutboxSender
 from coterie.state.durable.outputs import LetterMade, TellDropped
 from coterie.state.durable.receipts import Settled
 from coterie.state.durable.repairs import Orders
+from coterie.state.durable.replies import GrantedKey, GrantPage
 from coterie.state.durable.table import MailArrived, Ordered
 from coterie.state.durable.upkeep import SilentWorkers, TimerFiring
 from coterie.state.ports import Ports
@@ -62,8 +64,8 @@ from coterie.state.state import Change, SharedState
 from coterie.state.tables import pack, text_key
 
 _WAITING_QUERIES: Final = ("mail", "outcomes", "answers", "grants", "orders")
-# Processes of 0.9.0, of 0.10.0 and of later versions read a journal with these queries.
-_JOURNAL_QUERIES: Final = ("journal", "journal_page", "journal_path")
+# Workers read a journal with the last query. Those of the oldest peer use the third, or an earlier one until they have learnt the format.
+_JOURNAL_QUERIES: Final = ("journal", "journal_page", "journal_path", "adopted_journal")
 _OWN_QUERIES: Final = ("actor", *_JOURNAL_QUERIES, news.QUERY, history_queries.QUERY, *call_queries.QUERIES, *_WAITING_QUERIES)
 QUERIES: Final = (
     *_OWN_QUERIES,
@@ -248,13 +250,15 @@ class ActorReads:
     def _read_journal(self, op: str, data: bytes, reply: LightFuture) -> None:
         name, key, topic, seq = _JOURNAL.decode(data)
         journals = self._state.actors.journals
-        if op != "journal_path" and journals.is_strict(Party(name, key), topic, seq):
+        if op != "adopted_journal" and journals.is_adopted(Party(name, key), topic, seq):
+            reply.fail(InvalidRequest(NEEDS_ADOPTION))  # A process of 0.11.0 repeats this read until a newer process replaces it.
+        elif op in ("journal", "journal_page") and journals.is_strict(Party(name, key), topic, seq):
             reply.fail(InvalidRequest(NEEDS_STRICT))
         elif op != "journal":
             reply.set(pack(journals.page(Party(name, key), topic, seq, self._ports.wall())))
         elif journals.has_marks(Party(name, key), topic, seq):
-            # A process of 0.9.0 would misread the marks. It repeats this read until a newer process replaces it.
-            reply.fail(InvalidRequest("this message has stored failures, which need version 0.10.0; upgrade this process"))
+            # The answer has no room for marks. The worker repeats its read, with another query once it has learnt the format.
+            reply.fail(InvalidRequest("this message has stored failures; read its journal with the query journal_path"))
         else:
             reply.set(pack(journals.read(Party(name, key), topic, seq)))
 
@@ -287,7 +291,7 @@ class ActorReads:
         rests = self._node in topology.slow and bool(topology.fast_quorum) and keys.rows.lines.keys().isdisjoint((worker.line, AWAITED))
         if rests:
             rests = any(each is not worker and each.node not in topology.live - topology.fast for each in keys.grants.active)
-        return ([each if each.shelves else each[:-1] for each in grants], worker.slots, rests), bool(grants)
+        return GrantPage(grants, worker.slots, rests), bool(grants)
 
     def _outcomes(self, tickets: list[bytes]) -> tuple[object, bool]:
         receipts = self._state.actors.receipts

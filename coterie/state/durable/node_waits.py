@@ -15,23 +15,21 @@ from coterie.proto.formats import FORMAT_14
 from coterie.proto.record_batch import CLASS_HEADER
 from coterie.state.commands import Refused, Result, Stepped
 from coterie.state.durable.asks import Asks, Party
-from coterie.state.durable.commands import (
+from coterie.state.durable.grants import Clock
+from coterie.state.durable.journal_entries import Entry, journal_key
+from coterie.state.durable.journal_values import (
     DROPPED,
     ENDED_AT,
-    REFUSED,
     SIGNALLED,
     TIMED_WAITS,
     EventKind,
-    Identity,
     NodeWait,
-    Output,
     PathNote,
     Target,
     kind_of_wait,
 )
-from coterie.state.durable.grants import Clock
-from coterie.state.durable.journal_entries import Entry, journal_key
 from coterie.state.durable.journals import Journals
+from coterie.state.durable.messages import REFUSED, Identity, Output
 from coterie.state.durable.repairs import CancelMessage, SignalMessage
 from coterie.state.durable.schedule import Schedule
 from coterie.state.durable.signals import Signal, Signals

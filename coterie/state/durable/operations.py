@@ -15,34 +15,20 @@ from coterie.proto.record_batch import UNPLANNED_HEADER
 from coterie.state.commands import NOTHING, Conflict, Declined, Done, Progress, Refused, Result, Stepped
 from coterie.state.durable import cancels, departures, repairs, requeues, row_imports, signalling
 from coterie.state.durable.asks import Party
-from coterie.state.durable.commands import (
-    ENDED,
-    ERROR_DETAILS,
-    SKIPPED,
-    TIMED_WAITS,
-    ActorRecord,
-    ChangeKey,
-    DismissLetters,
-    Identity,
-    KeyCommit,
-    Message,
-    Output,
-    ReplaceState,
-    Run,
-    kind_of_wait,
-    label_in,
-    mark_of,
-    unknown_actor,
-)
+from coterie.state.durable.commands import ChangeKey, DismissLetters, KeyCommit, ReplaceState
+from coterie.state.durable.erased_references import ERASED, erase_mentions, quotes
 from coterie.state.durable.journal_entries import journal_key
+from coterie.state.durable.journal_values import TIMED_WAITS, Run, kind_of_wait, mark_of
 from coterie.state.durable.key_tables import Head
 from coterie.state.durable.keys import Keys
 from coterie.state.durable.letters import Failed, letter_for
-from coterie.state.durable.mentions import ERASED, erase_mentions, quotes
+from coterie.state.durable.messages import ENDED, ERROR_DETAILS, SKIPPED, Identity, Message, Output, label_in
 from coterie.state.durable.outputs import is_topic
 from coterie.state.durable.receipts import owner_of
+from coterie.state.durable.replies import ActorRecord, unknown_actor
 from coterie.state.durable.row_imports import misaddressed
 from coterie.state.durable.table import ActorTable
+from coterie.state.durable.timer_rules import ring_timers
 
 # While an erasure waits for a row of the outbox to be published, `EraseTraces.after` is this offset plus that row's number.
 AWAITS_OUTBOX: Final = 1 << 52
@@ -383,7 +369,7 @@ OPERATIONS: Final[dict[type, Callable[[ActorTable, Any, int], Result]]] = {
     repairs.EraseRows: row_imports.erase_rows,
     repairs.EraseTraces: erase_traces,
     repairs.EraseMentions: erase_mentions,
-    repairs.RingTimers: ActorTable.ring_timers,
+    repairs.RingTimers: ring_timers,
     repairs.PauseActor: pause_actor,
     repairs.RetryActor: retry_actor,
     repairs.SkipMessage: skip_message,

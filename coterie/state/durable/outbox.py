@@ -12,10 +12,13 @@ from typing import Final
 
 from coterie.actors.replication.messages import ProposeEntry, Topology
 from coterie.proto.command import ORIGIN_BYTES, STATE_TOPIC, encode_command
+from coterie.proto.formats import OLDEST_PEER
 from coterie.proto.record_batch import ORDER_HEADER, Record
-from coterie.state.commands import RETRY, encode
-from coterie.state.durable.commands import Output, SentOutbox, SentTell, size_of
+from coterie.state.codec import encode
+from coterie.state.commands import RETRY
+from coterie.state.durable.commands import SentOutbox, SentTell
 from coterie.state.durable.mailbox import PAGE_BYTES, PAGE_MESSAGES
+from coterie.state.durable.messages import Output, size_of
 from coterie.state.durable.table import ActorTable
 from coterie.state.ports import Ports
 
@@ -50,7 +53,7 @@ class OutboxSender:
             self._retry_at = -math.inf
 
     def due_at(self, table: ActorTable) -> float:
-        return self._retry_at if self._topology.leads and table.outbox else math.inf
+        return self._retry_at if self._topology.leads and table.outbox and table.format >= OLDEST_PEER else math.inf
 
     def send(self, table: ActorTable, now: float) -> None:
         self._number += 1

@@ -16,25 +16,15 @@ from coterie.proto.formats import FORMAT_10, FORMAT_11, FORMAT_12, FORMAT_13
 from coterie.proto.record_batch import RESERVED_TOPICS, TIMER_HEADER, is_name
 from coterie.state.commands import Done, Result
 from coterie.state.durable.asks import Asks, Party
-from coterie.state.durable.commands import (
-    MAILBOX,
-    REFUSED,
-    ActorRecord,
-    Checkpoint,
-    Identity,
-    KeyCommit,
-    Mail,
-    Output,
-    SentOutbox,
-    Waiting,
-    key_in,
-)
+from coterie.state.durable.commands import Checkpoint, KeyCommit, SentOutbox
 from coterie.state.durable.grants import Clock
 from coterie.state.durable.history import Histories
 from coterie.state.durable.journal_entries import journal_key
 from coterie.state.durable.journals import Journals
 from coterie.state.durable.letters import OpenLetters, failed_mail, with_origins
+from coterie.state.durable.messages import MAILBOX, REFUSED, Identity, Mail, Output, Waiting, key_in
 from coterie.state.durable.receipts import Receipts, Settled, owner_of
+from coterie.state.durable.replies import ActorRecord
 from coterie.state.durable.schedule import Schedule
 from coterie.state.durable.signals import Signals
 from coterie.state.table_kinds import REBUILT, Kind, Scope

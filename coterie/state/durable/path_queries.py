@@ -10,8 +10,9 @@ from typing import Final, Literal, NamedTuple
 import msgspec
 
 from coterie.state.durable import paths
-from coterie.state.durable.commands import MAX_SHOWN_EVENTS, NODE_WAITS, EventKind, PathEvent, label_in
 from coterie.state.durable.departures import Departed, Scan, ShownEvent, why_unknown
+from coterie.state.durable.journal_values import MAX_SHOWN_EVENTS, NODE_WAITS, EventKind, PathEvent
+from coterie.state.durable.messages import label_in
 from coterie.state.durable.repairs import AnyKey, JournalRow, Rows, id_of_message
 from coterie.state.durable.table import ActorTable
 

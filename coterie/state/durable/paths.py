@@ -1,4 +1,4 @@
-"""Stores the path of a strict message in its journal. Pure code.
+"""Stores the path of a message in its journal. Pure code.
 
 The path is one sequence of events: a wait began, or the method got its outcome. The process orders the events, and these rules only record
 them. Each commit that begins work adds one entry of the kind PATH, whose `digest` has the events. Further entries of that kind count the
@@ -12,12 +12,26 @@ from typing import Final
 
 import msgspec
 
-from coterie.state.durable.commands import NODE_WAITS, Departure, EventKind, MarkKind, PathEvent, PathNote, StoredPath, Tries, mark_of
 from coterie.state.durable.journal_entries import Entry
+from coterie.state.durable.journal_values import (
+    NODE_WAITS,
+    Departure,
+    EventKind,
+    MarkKind,
+    PathEvent,
+    PathNote,
+    StoredPath,
+    Tries,
+    kind_of_wait,
+    mark_of,
+)
 from coterie.state.tables import Table, pack, text_key
 
-# The first events of a message have this id. So the entry with this id says that the message has begun under the strict rules.
+# The first events of a message have this id. A journal without that entry was written by the earlier rules, and needs `adoption`.
 FIRST_ID: Final = text_key("path")
+ADOPTED: Final = "adopted"  # The first entry has this label if `adoption` has derived its events.
+UNANSWERED: Final = "unanswered"  # The end of an adopted ask has this label if the method has gone on without the answer.
+PACED: Final = "paced"  # The end of an adopted step has this label, since each replay lets that step last as long as it did.
 DEPARTURE_ID: Final = text_key("departure")
 BEGINNINGS: Final = (EventKind.STEP, EventKind.ASK, EventKind.PATCH, *NODE_WAITS)
 # These are the labels of the four sorts of entries.
@@ -34,6 +48,23 @@ _decode_departure: Final = msgspec.msgpack.Decoder(Departure).decode
 def failure_id(wait: bytes) -> bytes:
     """Return the id of the mark that has the failure of a wait, if it has failed."""
     return text_key(wait.hex(), "failure")
+
+
+def numbered(first_id: bytes, earlier: int) -> bytes:
+    """Return the id of a wait whose name the method has used so many times before."""
+    return text_key(first_id.hex(), str(earlier)) if earlier else first_id
+
+
+def is_unordered(entry: Entry) -> bool:
+    """Return whether an entry is an ask of 0.7.0, which stored no order or meaning."""
+    return not entry.meaning and (entry.callee is not None or not entry.label)
+
+
+def beginning_of(entry: Entry, wait: bytes) -> PathEvent:
+    """Return the event that begins a wait whose entry has no event yet."""
+    if entry.callee is not None:
+        return PathEvent(EventKind.ASK, wait, label=entry.label, callee=entry.callee.actor)
+    return PathEvent(kind_of_wait(entry) or EventKind.STEP, wait, label=entry.label)
 
 
 def describe_event(event: PathEvent) -> str:
@@ -67,6 +98,11 @@ def store_note(entries: Table[Entry], row: bytes, note: PathNote, count: int, no
         put(text_key(_LEFT), _LEFT, note.left)
 
 
+def store_adopted(entries: Table[Entry], row: bytes, events: list[PathEvent], count: int, now: float) -> None:
+    """Begin the path of the journal with this row with derived events."""
+    entries.add(row + FIRST_ID, Entry(FIRST_ID, pack(events), MarkKind.PATH.encode(), label=ADOPTED, begun=count, since=now))
+
+
 def read_departure(entries: Table[Entry], row: bytes) -> Departure:
     """Return the latest departure of the journal with this row."""
     entry = entries.get(row + DEPARTURE_ID)
@@ -80,7 +116,7 @@ def read_tries(entries: Iterable[Entry]) -> dict[bytes, tuple[float, str]]:
 
 
 def read_path(entries: Iterable[Entry], now: float, is_cancelled: bool, is_too_late: bool) -> StoredPath:
-    """Return the path that the entries of a strict journal describe."""
+    """Return the path that the entries of a journal describe."""
     path = StoredPath([], {}, {}, Departure(0), is_cancelled, is_too_late)
     for entry in sorted((each for each in entries if mark_of(each) is MarkKind.PATH), key=lambda each: each.begun):
         if entry.label == _DEPARTURE:

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from coterie.state.durable.asks import Party
-from coterie.state.durable.commands import mark_of
+from coterie.state.durable.journal_values import mark_of
 from coterie.state.durable.table import ActorTable
 from coterie.state.durable.waiting_calls import WaitingCalls
 

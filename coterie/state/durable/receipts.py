@@ -13,9 +13,9 @@ from typing import Final, NamedTuple
 import msgspec
 
 from coterie.proto.formats import FORMAT_12
-from coterie.state.durable.commands import ID_TIME, Output, size_of
 from coterie.state.durable.grants import Clock
 from coterie.state.durable.mailbox import PAGE_BYTES
+from coterie.state.durable.messages import ID_TIME, Output, size_of
 from coterie.state.table_kinds import REBUILT, Kind, Scope
 from coterie.state.tables import Table, Tables, number_key, pack, text_key
 

@@ -12,24 +12,11 @@ from typing import Annotated, Final, Literal, NamedTuple
 import msgspec
 from msgspec import Meta
 
-from coterie.moved import pickled_as_in_0_10
 from coterie.proto.formats import FORMAT_11, FORMAT_13, FORMAT_14
 from coterie.state.declarations import Effect, declare
-from coterie.state.durable.commands import (
-    MAX_KEY,
-    MAX_ROW_ID,
-    ActorRecord,
-    Key,
-    Message,
-    Name,
-    Number,
-    RowChanges,
-    SignalData,
-    State,
-    Text,
-    Ticket,
-    TimerChange,
-)
+from coterie.state.durable.messages import MAX_KEY, Key, Message, Name, Number, SignalData, State, Text, Ticket, TimerChange
+from coterie.state.durable.replies import ActorRecord
+from coterie.state.durable.row_values import MAX_ROW_ID, RowChanges
 from coterie.transport.tokens import Role
 
 MAX_STEP: Final = 4096  # One command scans at most this many rows.
@@ -101,7 +88,6 @@ class SkipMessage(NamedTuple):
     message: Text = ""  # From format 12 on, a value here must equal the `id_of_message` of the first message, or the skip is refused.
 
 
-@pickled_as_in_0_10
 class CancelOutcome(StrEnum):
     """The answer of `cancel`. Each member equals its name in lower case.
 

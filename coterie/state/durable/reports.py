@@ -18,17 +18,18 @@ from coterie.actors.messages import ActorStatus
 from coterie.actors.runtime.durations import brief_duration
 from coterie.proto import warning_kinds
 from coterie.proto.command import CHANNELS
-from coterie.proto.formats import FORMAT_11
 from coterie.proto.status_warnings import StatusWarning
 from coterie.state.durable.ask_rates import INTERVAL, AskRates, Sample, why_overloaded
 from coterie.state.durable.asks import Party, Waiters
 from coterie.state.durable.calls import FAILED, FAILED_AGAIN, Tally
-from coterie.state.durable.commands import KEYS, LARGE_STATE, MAX_DATA, UNTIL_RETRY, ActorRecord, SendMail, lost_to_damage
+from coterie.state.durable.commands import SendMail
 from coterie.state.durable.findings import explain, where_to_look
 from coterie.state.durable.key_queries import HUNG, MAX_CALLEES, needs_retry, patience_for
 from coterie.state.durable.keys import Keys
+from coterie.state.durable.messages import KEYS, LARGE_STATE, MAX_DATA, UNTIL_RETRY
+from coterie.state.durable.replies import ActorRecord, lost_to_damage
 from coterie.state.durable.row_budget import budget_warnings
-from coterie.state.durable.table import DELETED, ActorTable
+from coterie.state.durable.table import DELETED
 from coterie.state.durable.timers import NEVER
 from coterie.state.durable.waiting_calls import STILL_WAITS, WaitingCalls
 from coterie.state.locks import LockRequest
@@ -121,8 +122,6 @@ class ActorFacts(NamedTuple):
     letters: int = 0
     asks: AskFacts = AskFacts()
     patience: float = 0.0  # Warnings about long waits come this many seconds later. See `patience_for`.
-    is_outdated: bool = False  # This is true if a named actor runs in a process that can't read journals.
-    is_withheld: bool = False  # This is true if the next message is withheld, because the actor's process can't read journals.
     unkept: int = 0  # The number of dead letters among `letters` that exist only on the topic.
     calls: Mapping[str, Tally] = {}  # This maps each method to the totals of its calls.
     missing: Mapping[str, int] = {}  # This maps each method that no running process has to the number of its timers.
@@ -158,12 +157,10 @@ class Hosts(NamedTuple):
     Attributes:
         unfit: The nodes that can't serve. Their processes can't ask for a turn.
         short_of_room: Whether the disks are below their reserve.
-        outdated: The nodes that keep format 10 from beginning.
     """
 
     unfit: frozenset[str] = frozenset()
     short_of_room: bool = False
-    outdated: frozenset[str] = frozenset()
 
 
 HEALTHY: Final = Hosts()
@@ -189,7 +186,6 @@ def _facts(state: SharedState, name: str) -> ActorFacts:
     waiters = table.asks.waiters[name]
     # A waiting ask outlasts its caller's process. If the caller has no process, the callee is not the cause of the delay.
     runs = table.runs(table[name]) if keys is None else bool(processes)
-    is_outdated = keys is None and runs and table.format >= FORMAT_11 and not table[name].keeps_outcomes
     unkept = table.unkept[name].number if name in table.unkept else 0
     calls = WaitingCalls(table)
 
@@ -212,16 +208,9 @@ def _facts(state: SharedState, name: str) -> ActorFacts:
         missing=table.missing_methods(name),
         asks=_ask_facts(waiters, calls) if runs else AskFacts(),
         patience=patience_for(table, name),
-        is_outdated=is_outdated,
-        is_withheld=is_outdated and not table[name].paused_at and _is_withheld(table, name),
         open_waits=len(table.waits[name]),
         only_waits=keys is None and waited_until("") == STILL_WAITS,
     )
-
-
-def _is_withheld(table: ActorTable, name: str) -> bool:
-    page = table.mail(name, 0)
-    return page.more and not page.messages
 
 
 def _ask_facts(waiters: Waiters, calls: WaitingCalls) -> AskFacts:
@@ -461,7 +450,7 @@ def _condition(facts: ActorFacts, record: ActorRecord, stalled: bool, wall: floa
         return "stopped"
     if record.paused_at:
         return "paused"
-    if facts.is_withheld or (record.refused_on and wall < record.refused_at + REFUSED_FOR):
+    if record.refused_on and wall < record.refused_at + REFUSED_FOR:
         return "blocked"
     if facts.holder is None:
         return "absent"
@@ -499,10 +488,7 @@ def _problems(
             text = f"has a message that {_NEEDS_RETRY}; later ones wait too, so {remedy}"
         yield warning_kinds.ACTOR_RETRYING(text + ACTOR_ERROR, detail=actor.last_error)
     elif actor.condition == "hung":
-        yield warning_kinds.ACTOR_HUNG(_why_hung(actor, record, hosts, facts.is_outdated))
-    elif facts.is_withheld:
-        cause = f"its process on {actor.host} has version 0.7.0 or earlier, and can't read the stored outcomes of its next message"
-        yield warning_kinds.ACTOR_BLOCKED(f"waits, because {cause}; upgrade that process, or stop it so that a newer one takes over")
+        yield warning_kinds.ACTOR_HUNG(_why_hung(actor, record, hosts))
     elif actor.condition == "blocked":
         remedy = "register its class, or give the instance or function another name"
         yield warning_kinds.ACTOR_BLOCKED(
@@ -619,8 +605,7 @@ def _why_at_limit(keys: KeyFacts, asks: AskFacts) -> str:
         return (
             f"has keys ({asks.callers:,}) that wait, most of all for the actor {asks.busiest!r}, and a process is at its limit of "
             f"{keys.held_up_limit:,} calls whose callee is pausing before a retry, so new calls wait; "
-            "correct that callee's error and run `coterie actors retry` for it, or start more processes; "
-            "a callee that sleeps or waits for a signal counts too, unless its callers have strict=True"
+            "correct that callee's error and run `coterie actors retry` for it, or start more processes"
         )
     return (
         f"has keys ({asks.callers:,}) that wait, most of all for the actor {asks.busiest!r}, and some processes ({keys.at_limit:,}) "
@@ -637,7 +622,7 @@ def _why_asking(actor: ActorStatus, callee: str, seconds: float) -> str:
     return f"{wait}; see `coterie actors show {name}`, {remedy}"
 
 
-def _why_hung(actor: ActorStatus, record: ActorRecord, hosts: Hosts, is_outdated: bool) -> str:
+def _why_hung(actor: ActorStatus, record: ActorRecord, hosts: Hosts) -> str:
     remedy = f"end that process, or run `coterie locks break {as_argument(PREFIX + actor.name)}`"
     if record.condition == "hung":
         skip = f"use `coterie actors skip {as_argument(actor.name)}` only if its message can never finish"
@@ -646,13 +631,6 @@ def _why_hung(actor: ActorStatus, record: ActorRecord, hosts: Hosts, is_outdated
         return f"makes no progress, because its host {actor.host} can't serve; mend that host, or register the class on another one"
     if hosts.short_of_room:
         return f"makes no progress on {actor.host}: the disks are nearly full, so only work that frees space is stored; free space on them"
-    if hosts.outdated:
-        remedy = (
-            f"if the log of its process says that it waits for an upgrade, upgrade {', '.join(sorted(hosts.outdated))}; otherwise {remedy}"
-        )
-    # The remedy is only a guess, because only the node that reads the topics knows whether it withholds a record.
-    if is_outdated and actor.topics:
-        remedy = f"if a requeued record waits, upgrade that process, since version 0.7.0 can't read its outcomes; otherwise {remedy}"
     limit = STALLED_AFTER + record.timeout
     return f"hangs on {actor.host}: it has handled no waiting message for {limit:g} s, so its process may be frozen; {remedy}"
 
@@ -662,7 +640,7 @@ def _why_absent(hosts: Hosts) -> str:
         unfit = ", ".join(sorted(hosts.unfit))
         return f"{unfit} can't serve, and no process on another host has its class; mend that, or start a process that registers it"
     if hosts.short_of_room:
-        return "no process has asked for its turn; start one of version 0.7.0 or later that registers it, or free space on the disks"
+        return "no process has asked for its turn; start one that registers it, or free space on the disks"
     return "no process has its class; start one that registers it"
 
 

@@ -14,21 +14,12 @@ from coterie.proto.formats import FORMAT_14
 from coterie.proto.record_batch import IDENTITY_HEADER, TIMER_HEADER
 from coterie.state.commands import Declined, Done, Refused, Result, Stepped
 from coterie.state.durable.asks import Party
-from coterie.state.durable.commands import (
-    ID_MARGIN,
-    ID_TIME,
-    MAILBOX,
-    Mail,
-    Output,
-    SendMail,
-    Tick,
-    cron_in,
-    ticket_of,
-    unknown_actor,
-)
+from coterie.state.durable.commands import SendMail
 from coterie.state.durable.letters import EARLIER, Fate, Letter, place_of, without_sender
+from coterie.state.durable.messages import ID_MARGIN, ID_TIME, MAILBOX, Mail, Output, Tick, cron_in, ticket_of
 from coterie.state.durable.outputs import is_topic
 from coterie.state.durable.repairs import ChangeLetters, NumberLetters, RequeueLetter
+from coterie.state.durable.replies import unknown_actor
 from coterie.state.durable.table import ActorTable
 
 

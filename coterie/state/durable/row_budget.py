@@ -12,8 +12,8 @@ from typing import Final
 from coterie.actors.handler_messages import REQUEUED
 from coterie.proto import warning_kinds
 from coterie.proto.status_warnings import StatusWarning
-from coterie.state.durable.commands import Mail
 from coterie.state.durable.key_tables import Counters
+from coterie.state.durable.messages import Mail
 
 WARN_AT: Final = 80  # The status warns once the rows take more than this percentage of their budget.
 

@@ -9,9 +9,10 @@ from itertools import islice
 from typing import Final
 
 from coterie.state.commands import Done, Refused, Result, Stepped
-from coterie.state.durable.commands import MAX_ROW_ID, RowChanges, Shelf, unknown_actor, wrong_address
 from coterie.state.durable.key_tables import Head
 from coterie.state.durable.repairs import DiscardImport, EraseRows, ImportedShelf, StageRows, TrimRows
+from coterie.state.durable.replies import unknown_actor, wrong_address
+from coterie.state.durable.row_values import MAX_ROW_ID, RowChanges, Shelf
 from coterie.state.durable.table import ActorTable
 from coterie.state.durable.user_rows import (
     SPACE_BYTES,

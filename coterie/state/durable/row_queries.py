@@ -6,7 +6,8 @@ from typing import Annotated, Final
 
 import msgspec
 
-from coterie.state.durable.commands import MAX_ROW_ID, Shelf, unknown_actor, wrong_address
+from coterie.state.durable.replies import unknown_actor, wrong_address
+from coterie.state.durable.row_values import MAX_ROW_ID, Shelf
 from coterie.state.durable.table import ActorTable
 from coterie.state.durable.user_rows import TOP, UserRows, size_of_row
 

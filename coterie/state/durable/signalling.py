@@ -6,7 +6,7 @@ from coterie.proto.record_batch import KEY_HEADER
 from coterie.state.commands import Refused, Result, Stepped
 from coterie.state.durable import cancels
 from coterie.state.durable.asks import Party
-from coterie.state.durable.commands import Identity, Waiting
+from coterie.state.durable.messages import Identity, Waiting
 from coterie.state.durable.repairs import SignalMessage, SignalOutcome
 from coterie.state.durable.table import ActorTable
 from coterie.state.durable.tombstones import removed_at
@@ -20,7 +20,9 @@ def signal_message(table: ActorTable, command: SignalMessage, index: int) -> Res
     if refusal := table.refusal_for(command.actor, {KEY_HEADER: command.key}):
         return Refused(refusal)
     if table[command.actor].stored_at and not table[command.actor].finish:
-        return Refused(f"the actor {command.actor!r} can't wait for signals; register its class with strict=True")
+        return Refused(
+            f"the actor {command.actor!r} has last run in a process before 0.12.0, whose class can't wait for signals; upgrade it"
+        )
     party = Party(command.actor, command.key)
     if command.ticket and not table.receipts.waits(command.ticket):
         return _answer(SignalOutcome.TOO_LATE if table.receipts.knows(command.ticket) else SignalOutcome.UNKNOWN)

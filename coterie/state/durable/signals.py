@@ -11,8 +11,8 @@ from typing import Final, Literal, NamedTuple
 import msgspec
 
 from coterie.state.durable.asks import Party
-from coterie.state.durable.commands import MAX_SIGNAL_TOTAL, MAX_SIGNALS
 from coterie.state.durable.journal_entries import journal_key
+from coterie.state.durable.messages import MAX_SIGNAL_TOTAL, MAX_SIGNALS
 from coterie.state.durable.repairs import SignalMessage, SignalOutcome
 from coterie.state.table_kinds import Copied, Kind, Scope
 from coterie.state.tables import END, Table, Tables, number_key, pack, text_key

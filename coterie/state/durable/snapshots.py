@@ -11,11 +11,11 @@ from coterie.proto.command import UnknownCommand
 from coterie.proto.formats import FORMAT_10, FORMAT_11, NEWEST_FORMAT
 from coterie.state.durable import key_tables as key_rows
 from coterie.state.durable.calls import Calls
-from coterie.state.durable.commands import ActorRecord, fields_in
 from coterie.state.durable.history_tables import Draft, draft_row
 from coterie.state.durable.keys import decode_row
 from coterie.state.durable.outputs import Unkept
 from coterie.state.durable.receipts import Counters
+from coterie.state.durable.replies import ActorRecord, fields_in
 from coterie.state.durable.table import ActorTable
 from coterie.state.durable.timers import Due, Timer, TimerCounts, due_row, timer_row
 from coterie.state.durable.user_rows import RETIRED

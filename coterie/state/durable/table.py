@@ -1,73 +1,62 @@
 """The rules for actors. Pure code.
 
 An actor's turn is the lock of a function with `each="cluster"`, and its positions are in that function's map. A checkpoint of the lock's
-holder stores everything else with them. `outputs` sends what it has produced, and `snapshots` saves and loads the table.
+holder stores everything else with them (`checkpoints`). `outputs` sends what it has produced, and `snapshots` saves and loads the table.
 A class with keys has its own rules in `keys`, and shares the outbox, the receipts, the timers and the asks.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from itertools import takewhile
 from typing import Final, Literal, NamedTuple
 
 from coterie.actors.handler_messages import REQUEUED
 from coterie.proto.formats import FORMAT_10, FORMAT_11, FORMAT_12, FORMAT_13, FORMAT_14
 from coterie.proto.record_batch import IDENTITY_HEADER, KEY_HEADER
 from coterie.state import positions
-from coterie.state.commands import NOTHING, Counted, Declined, Delete, Done, MovePositions, PutKey, Refused, Result, Stepped, Taken
+from coterie.state.commands import NOTHING, Declined, Delete, Done, MovePositions, Refused, Result, Taken
 from coterie.state.durable import key_tables as key_rows
 from coterie.state.durable import user_rows
 from coterie.state.durable.asks import Asks, Origin, Party
 from coterie.state.durable.calls import Calls, ReportCalls
 from coterie.state.durable.commands import (
-    KEYS,
-    MAILBOX,
-    NEEDS_STRICT,
-    ActorRecord,
     AskLimit,
     Checkpoint,
-    DeleteActor,
-    EndedInstance,
     ExpireRows,
-    FireTimers,
-    FireWaits,
-    Identity,
     KeyCommit,
     KeyCommits,
-    Mail,
-    Message,
-    Notes,
-    Output,
-    Page,
     RecallKeys,
     RegisterActor,
     ReviewActors,
     SendMail,
-    TimerChange,
-    id_is_used,
-    is_of_format_11,
-    key_in,
-    label_in,
-    unknown_actor,
-    wrong_address,
 )
 from coterie.state.durable.followed import Followed
 from coterie.state.durable.grants import Clock, KeysGranted
 from coterie.state.durable.history import Histories, as_recorded, call_id
+from coterie.state.durable.journal_values import Notes
 from coterie.state.durable.journals import Journals
-from coterie.state.durable.keys import DELETE_STEP, Keys
+from coterie.state.durable.keys import Keys
 from coterie.state.durable.letters import OpenLetters
 from coterie.state.durable.mailbox import PAGE_MESSAGES, Mailbox
+from coterie.state.durable.messages import (
+    KEYS,
+    MAILBOX,
+    Mail,
+    Message,
+    Output,
+    Page,
+    TimerChange,
+    key_in,
+    label_in,
+)
 from coterie.state.durable.node_waits import NodeWaits, Reach
 from coterie.state.durable.outputs import OUTBOX, Outgoing, OutputChange, Outputs, Unkept, are_valid
 from coterie.state.durable.receipts import Receipts, Settled
-from coterie.state.durable.repairs import RingTimers
+from coterie.state.durable.replies import ActorRecord, id_is_used, unknown_actor, wrong_address
 from coterie.state.durable.row_budget import restricts
 from coterie.state.durable.schedule import Schedule
 from coterie.state.durable.signals import Signals
-from coterie.state.durable.timers import Due, TimerCounts, Timers, timer_key
-from coterie.state.durable.tombstones import RAN_REMOVED, has_run_removed, removed_at
+from coterie.state.durable.timers import TimerCounts, Timers
 from coterie.state.locks import LockRequest, LockTable
 from coterie.state.maps import MapTable
 from coterie.state.positions import NEXT, PREFIX
@@ -112,8 +101,8 @@ class ActorTable(dict[str, ActorRecord]):
         reach: Reach,
     ) -> None:
         super().__init__()
-        self._maps = maps
-        self._locks = locks
+        self.maps = maps
+        self.locks = locks
         self.tables = tables
         self._changed = changed
         self.marks = tables.open(FORMAT_MARKS)
@@ -163,7 +152,7 @@ class ActorTable(dict[str, ActorRecord]):
 
     def holder(self, name: str) -> LockRequest | None:
         """Return the process that has the turn."""
-        return self._locks.holder(PREFIX + name)
+        return self.locks.holder(PREFIX + name)
 
     def runs(self, actor: ActorRecord) -> bool:
         """Return whether the process with the turn has a running instance."""
@@ -200,7 +189,7 @@ class ActorTable(dict[str, ActorRecord]):
         return {method: count for method, count in self.timers[name].counts.by_method.items() if self.calls[name].all_lack(method, tokens)}
 
     def _token_at(self, lock: str) -> int | None:
-        holder = self._locks.holder(lock)
+        holder = self.locks.holder(lock)
         return None if holder is None else holder.token
 
     def refusal_for(self, name: str, headers: dict[str, str] | None) -> str:
@@ -243,14 +232,7 @@ class ActorTable(dict[str, ActorRecord]):
             # The page is empty, and `more=True` says that mail is waiting. That keeps the node from handing out the records of the actor's
             # topics instead.
             return Page([], more=True)
-        page = self.mailboxes[name].page(after)
-        if actor.keeps_outcomes or self.format < FORMAT_11:
-            return page
-        # A process of 0.7.0 would miss some stored outcomes, so the actor waits for a newer process.
-        if any(journal and journal.has_steps for journal in (self.journals.find(Party(name, ""), *each) for each in actor.begun)):
-            return Page([], more=True)
-        messages = list(takewhile(lambda message: not is_of_format_11(message), page.messages))
-        return Page(messages, page.more or len(messages) < len(page.messages))
+        return self.mailboxes[name].page(after)
 
     # -- commands of processes --------------------------------------------------------------------------------------------------
 
@@ -263,7 +245,7 @@ class ActorTable(dict[str, ActorRecord]):
         before = self.format
         self.clock.format = form
         self.mark_formats(before)
-        if before < FORMAT_10 and any(name.startswith(PREFIX) and DELETED in entries for name, entries in self._maps.items()):
+        if before < FORMAT_10 and any(name.startswith(PREFIX) and DELETED in entries for name, entries in self.maps.items()):
             self.numbered = 1 << 32  # Format 9 did not count the messages of deleted actors, so new numbers start far above theirs.
         if before < FORMAT_11 <= form:
             self.journals.adopt()
@@ -300,11 +282,11 @@ class ActorTable(dict[str, ActorRecord]):
         if command.keyed:
             self.add_keys(name, key_rows.Counters(uncounted=None if self.format >= FORMAT_11 else b""))
         # If the marker was there, the stored positions belong to a deleted actor of this name.
-        if self._maps.delete(Delete(PREFIX + name, DELETED), index) != NOTHING:
+        if self.maps.delete(Delete(PREFIX + name, DELETED), index) != NOTHING:
             self[name].received = self[name].handled = self.numbered
             if command.oldest:
-                for key in [key for key in self._maps.get(PREFIX + name, ()) if key.startswith(NEXT)]:
-                    self._maps.delete(Delete(PREFIX + name, key), index)
+                for key in [key for key in self.maps.get(PREFIX + name, ()) if key.startswith(NEXT)]:
+                    self.maps.delete(Delete(PREFIX + name, key), index)
             else:
                 self[name].since = self.entry
         return Done(index)
@@ -384,7 +366,7 @@ class ActorTable(dict[str, ActorRecord]):
     def _misaddressed(self, name: str, key: str) -> str:
         return wrong_address(name, name in self.keyed, key) if self.clock.format >= FORMAT_10 else ""
 
-    def _next_seq(self, actor: ActorRecord) -> int:
+    def next_seq(self, actor: ActorRecord) -> int:
         """Return the number of an actor's next message."""
         return self.numbered + self.clock.skipped + 1 if actor.name in self.keyed else actor.received + 1
 
@@ -393,7 +375,7 @@ class ActorTable(dict[str, ActorRecord]):
         if self.clock.format >= FORMAT_13:
             mail = as_recorded(actor, mail, limits.mail[0] if limits is not None and limits.mail else mail)
         if (keys := self.keyed.get(actor.name)) is not None:
-            if not keys.append(key, mail, self._next_seq(actor), order, limits):
+            if not keys.append(key, mail, self.next_seq(actor), order, limits):
                 return False
             self.numbered += 1
             self.stirred[actor.name] = None
@@ -411,131 +393,11 @@ class ActorTable(dict[str, ActorRecord]):
             actor.asks_waiting += 1
         return True
 
-    def checkpoint(self, command: Checkpoint, index: int) -> Result:
-        if (actor := self.get(command.actor)) is None or actor.name in self.keyed:
-            return Taken()
-        # A repeat of the latest checkpoint gets the same answer, and changes nothing.
-        if actor.token and (command.token, command.follows) == (actor.token, actor.follows):
-            return Done(actor.revision)
-        if not self._may_store(actor, command):
-            return Taken()
-        if command.handled > actor.received or not are_valid([command], command.letters):
-            return Refused("the checkpoint has an unknown message or an invalid output")
-        if command.reads < FORMAT_14 <= actor.reads and self._must_pass_on(actor, self.journals.is_strict):
-            return Refused(NEEDS_STRICT)
-        if actor.reads and not command.reads and self._must_pass_on(actor, self.journals.has_marks):
-            return Refused("its message has stored failures, which need version 0.10.0; upgrade this process")
-        has_cancels = actor.last_cancelled > actor.handled
-        if has_cancels and self._has_run_removed(actor, command):
-            return Refused(RAN_REMOVED)
-        changes_pause = command.retry != actor.retry
-        ends_calls = command.handled > actor.handled or bool(command.positions) or command.token != actor.token
-        positions.move(self._maps, self._locks, MovePositions(PREFIX + actor.name, command.token, command.positions), index)
-        self._note(actor, command, index)
-        if command.state is not None:
-            self.store(actor, command.state)
-        self.receipts.counters.budget = command.reply_bytes
-        # A checkpoint may expire more tickets than it has handled messages, so old tickets go faster than new tickets come.
-        self.receipts.note_commit(16 + 2 * max(0, command.handled - actor.handled))
-        recorded = actor.recorded
-        self.end_mail(actor, command, command.handled - actor.handled, command.letters, command.keeps_outcomes)
-        self.histories.trim(actor, recorded)
-        for change in command.timers:
-            self.change_timer(actor, "", change, len(self.timers[actor.name].rows) < command.most_timers, command.letters)
-        if ends_calls:
-            self.forget_asks(Party(actor.name, ""), actor.handled, command.positions)
-        self.change_asks(Party(actor.name, ""), command, command.letters)
-        if has_cancels and changes_pause:
-            self._spare_pause(actor)
-        return Done(index)
-
-    def _must_pass_on(self, actor: ActorRecord, would_misread: Callable[[Party, str, int], bool]) -> bool:
-        """Return whether an older standby must leave its new turn to the next process."""
-        holder = self.holder(actor.name)
-        # A process of 0.9.0 can't read marks, so it is refused, and asks for the lock again behind the other processes. If its request is
-        # newer than the last checkpoint (`revision`), we assume that it has been refused before. It then keeps the turn, or old processes
-        # would pass the turn around for ever.
-        is_first_try = holder is not None and holder.revision < actor.revision
-        return is_first_try and any(would_misread(Party(actor.name, ""), *each) for each in actor.begun)
-
-    def _has_run_removed(self, actor: ActorRecord, command: Checkpoint) -> bool:
-        mailbox = (waiting.message for _, waiting in self.mailboxes[actor.name].after(0))
-        return has_run_removed(command, command.handled - actor.handled, mailbox, 0 if command.reads else command.token)
-
-    def _spare_pause(self, actor: ActorRecord) -> None:
-        """End a new pause if the attempt before it has missed the cancel of its message."""
-        party = Party(actor.name, "")
-        first = self.first_mail(party)
-        if first is None or actor.retry is None or actor.retry[:2] != ("", first.seq):
-            return
-        # A process of 0.9.0 would keep retrying the cancelled message that it has fetched, so we end its turn.
-        if removed_at(first) and not actor.reads:
-            self.fence(actor)
-        elif removed_at(first) or (actor.spares_pause and self.journals.is_cancel_pending(party, Identity.of(first))):
-            actor.retry_at = 0.0
-            self.notify(actor)
-        actor.spares_pause = False  # A cancel ends only one pause, so a method that keeps failing pauses again.
-
     def end_mail(self, actor: ActorRecord, effects: Checkpoint | KeyCommit, count: int, letters: str, is_new: bool) -> None:
         """Remove the first messages of a named actor, and send their effects."""
         failed = self.outputs.failed_in(actor, effects, letters)
         handled = [self.mailboxes[actor.name].pop(failed, effects.notes) for _ in range(count)]
         self.outputs.send_effects(Party(actor.name, ""), effects, handled, letters, is_new)
-
-    def _may_store(self, actor: ActorRecord, command: Checkpoint) -> bool:
-        """Return whether the sender has the turn, and has built on the current state."""
-        # A process can stall, lose its turn, and send its checkpoint when the next holder has begun the same messages. The token
-        # refuses that checkpoint, even if the next holder has stored nothing yet. But the token alone is not enough. An operator may
-        # replace the state of a paused actor that keeps its turn, and a checkpoint that builds on the old state would undo that. So the
-        # checkpoint must also name the revision that it follows.
-        holder = self.holder(actor.name)
-        return holder is not None and holder.token == command.token and command.follows == actor.revision and not actor.lost
-
-    def _note(self, actor: ActorRecord, command: Checkpoint, index: int) -> None:
-        holder = self.holder(actor.name)
-        actor.node = holder.node if holder is not None else ""
-        moved = command.handled > actor.handled or bool(command.positions)
-        # A call that has got as far as a wait has survived its process, and may see many deploys before it ends.
-        waits = command.notes is not None and command.notes.waiting is not None and self.format >= FORMAT_14
-        actor.fruitless = 0 if moved or waits else actor.fruitless + (command.token != actor.token)
-        actor.attempt = command.attempt
-        if command.notes is not None and command.notes.rests:
-            actor.rests = command.notes.rests
-        if moved:
-            actor.skips_before = 0
-        if self.format >= FORMAT_11:  # Snapshots before format 11 lack the field `letters`.
-            actor.letters = command.letters
-        actor.needs_state = command.needs_state
-        actor.keeps_outcomes = command.keeps_outcomes
-        actor.timeout = command.timeout
-        actor.reads = command.reads
-        actor.finish = command.finish
-        if command.reads:  # A process of 0.9.0 doesn't send these options, so its checkpoint must not reset them.
-            actor.history = command.history
-            actor.history_budget = command.history_budget
-            actor.lacks_space = command.lacks_space
-        if command.retry != actor.retry:  # A new turn sends the same `retry` again, and that must not prolong the pause.
-            # The process has survived the attempt, and may pass the turn on. So the message is not suspected of killing processes.
-            if self.format >= FORMAT_13 and command.finish:
-                actor.fruitless = 0
-            actor.retry = command.retry
-            actor.retry_at = self.time + command.retry.pause / 1000 if command.retry else 0.0
-        actor.revision = index
-        actor.token = command.token
-        actor.follows = command.follows
-        actor.stored_at = self.time
-        actor.topics = command.topics
-        actor.condition = command.condition
-        actor.missed = min(actor.missed + command.missed, 1 << 62)
-        actor.refused_on = ""
-        if command.gap:
-            actor.gap = command.gap
-            actor.gap_at = self.time
-        if command.error:
-            actor.error = command.error
-            actor.error_at = self.time
-        if command.condition in ("failed", "stopped"):
-            actor.gave_up = EndedInstance(command.condition, actor.node, self.time, actor.error)
 
     def store(self, actor: ActorRecord, state: bytes) -> None:
         self.states.replace(text_key(actor.name), state)
@@ -551,13 +413,13 @@ class ActorTable(dict[str, ActorRecord]):
                 actor.refused_at = self.time
             # A function with the actor's name must not advance the topic positions, or the actor would never get the records in between.
             return Taken()
-        return positions.move(self._maps, self._locks, command, index)
+        return positions.move(self.maps, self.locks, command, index)
 
     # -- keys -------------------------------------------------------------------------------------------------------------------
 
     def commit_keys(self, command: KeyCommits, index: int) -> Result:
         keys = self.keyed.get(command.actor)
-        holder = self._locks.holder(command.lock)
+        holder = self.locks.holder(command.lock)
         if keys is None or holder is None or holder.token != command.token or not command.lock.startswith(KEYS):
             return Taken()
         if command.commits and not are_valid(command.commits, command.letters):
@@ -611,49 +473,6 @@ class ActorTable(dict[str, ActorRecord]):
         elif change.data is not None:
             self.schedule.expect(change.at or now + change.after)
         return added or 0
-
-    def fire_timers(self, command: FireTimers, index: int) -> Result:
-        for name, due in self.schedule.take_due(command.most):
-            if not due.name:
-                self._end_wait(name, due)
-                continue
-            actor = self[name]
-            if (mail := self.timers[name].fire(due, self.clock.milliseconds, self._next_seq(actor), self._is_seeded(actor))) is not None:
-                self.append(actor, due.key, mail)
-        return Done(index)
-
-    def fire_waits(self, command: FireWaits, index: int) -> Result:
-        for name, row in command.rows:
-            due = self.timers[name].due.get(row) if name in self.timers else None
-            if due is not None and not due.name and due.time <= self.clock.milliseconds:
-                self.timers[name].unfile(due)
-                self._end_wait(name, due)
-        return Done(index)
-
-    def _end_wait(self, name: str, due: Due) -> None:
-        """Continue a node wait or a key's retry, whose `Due` has just been taken."""
-        if due.wait:
-            self.waits.fire(name, due)
-        else:
-            self.keyed[name].resume(due.key)
-            self.stirred[name] = None
-
-    def _is_seeded(self, actor: ActorRecord) -> bool:
-        """Return whether its ticks get an identity. A process of 0.7.0 can't take those."""
-        if self.clock.format < FORMAT_12 or (actor.stored_at and not actor.keeps_outcomes):
-            return False
-        keys = self.keyed.get(actor.name)
-        return keys is None or all(worker.keeps_outcomes for worker in keys.grants.workers.values())
-
-    def ring_timers(self, command: RingTimers, index: int) -> Result:
-        if (actor := self.get(command.actor)) is None:
-            return Refused(unknown_actor(command.actor))
-        timers = self.timers[actor.name]
-        count = 0
-        for key, name in command.timers:
-            if (timer := timers.rows.get(timer_key(key, name))) is not None and not timer.seq:
-                count += self.append(actor, key, timers.ring(timer, self._next_seq(actor), self._is_seeded(actor)))
-        return Counted(count)
 
     def review(self, command: ReviewActors, index: int) -> Result:
         for name, due in self.schedule.take_unreviewed(command.most):
@@ -767,85 +586,3 @@ class ActorTable(dict[str, ActorRecord]):
         # We forget the ticket of each lost message, so that the message is accepted if it is sent again.
         for ticket in self.mailboxes[name].lose(data):
             self.receipts.tickets.remove(ticket)
-
-    def _drop_other_rows(self, name: str, most_bytes: int) -> int:
-        """Remove some rows that no other step of `delete` covers, and count the rest."""
-        digest = text_key(name)
-        of_last_step = (self.timers[name].rows, self.timers[name].due, self.asks.answers[name], self.asks.kept[name])
-        owned = (table for table in self.tables.with_rows(Scope.ACTOR) if table.kind.actor_in(table.prefix) == digest)
-        tables = [table for table in owned if table not in of_last_step]
-        count = 0
-        size = 0
-        for table in tables:
-            while table.count_readable() and count < DELETE_STEP and size <= most_bytes:
-                size += table.remove_first()
-                count += 1
-        return sum(table.count_readable() for table in tables)
-
-    def _drop_keys(self, keys: Keys) -> int:
-        """Remove some keys of a class that is being deleted, and count the rest."""
-        left = keys.drop_some()
-        if keys.rows.user.retired:  # The next delete command may never come, so a review must sweep the deleted rows.
-            self.unreviewed.add(keys.record.name)
-        return left
-
-    def _drop_history(self, command: DeleteActor) -> Result | None:
-        """Remove rows of a deleted actor's history. Returns None if the deletion goes on."""
-        history = self.histories[command.actor]
-        if not command.history:
-            left = history.drop_some(DELETE_STEP)
-            return Counted(left) if left else None
-        # Damage may have taken rows from one replica's history. So the command says whether the actor ends, and their number doesn't.
-        left = history.drop_rows(DELETE_STEP)
-        if command.history == "some":
-            return Counted(left) if left else Stepped({})
-        while left:
-            left = history.drop_rows(DELETE_STEP)
-        return None
-
-    def delete(self, command: DeleteActor, index: int) -> Result:
-        name = command.actor
-        if (actor := self.get(name)) is None:
-            return Refused(unknown_actor(name))
-        keys = self.keyed.get(name)
-        if (holder := self.holder(name) or (next(iter(keys.grants.workers.values()), None) if keys is not None else None)) is not None:
-            return Refused(f"a process on {holder.node!r} has the actor {name!r}; stop the processes that have it, and then delete it")
-        # Signals go before their messages, because the next delete command may never come.
-        if left := self.signals.drop_some(name, DELETE_STEP, command.step_bytes):
-            return Counted(left)
-        if keys is not None and (left := self._drop_keys(keys)):
-            return Counted(left)
-        after_step = actor.mail_bytes - command.step_bytes
-        while actor.handled < actor.received:
-            if actor.mail_bytes < after_step:
-                return Counted(actor.received - actor.handled)
-            self.outputs.discard(self.mailboxes[actor.name].pop())
-        self.timers[name].forget_failed(None, DELETE_STEP)
-        if left := self.journals.drop_some(name) + self.open_letters.drop_some(name) + len(self.timers[name].failed):
-            return Counted(left)
-        if (unfinished := self._drop_history(command)) is not None:
-            return unfinished
-        if self.format >= FORMAT_13 and (left := self._drop_other_rows(name, command.step_bytes)):
-            return Counted(left)
-        self.states.remove(text_key(name))
-        self.followed.note_change(name, "")
-        self.timers.pop(name).clear("")
-        self.asks.forget(Party(name, ""), lambda origin: True)
-        # A key may have asked in the commit that removed its head, so the removal of the heads has missed that ask.
-        if self.format >= FORMAT_11:
-            for caller in [caller for caller in self.asks.open if caller.actor == name]:
-                self.asks.forget(caller, lambda origin: True)
-        del self.asks.answers[name], self.asks.kept[name], self.asks.waiters[name], self.journals[name], self.open_letters[name]
-        self.keyed.pop(name, None)
-        del self.calls[name], self.histories[name], self.signals[name], self.waits[name]
-        self.uncounted.discard(name)
-        self.unreviewed.discard(name)
-        self.schedule.unreviewed.pop(name, None)
-        self.unkept.pop(name, None)
-        if self.format >= FORMAT_10:
-            self.numbered = max(self.numbered, actor.received)
-        del self[name], self.mailboxes[name]
-        # The deleted actor's topic positions are marked instead of removed, because a node that still reads the topics for it would store
-        # them again.
-        self._maps.put(PutKey(PREFIX + name, DELETED, b"1"), index, limited=False)
-        return Done(index)

@@ -25,8 +25,9 @@ from coterie.proto.record_batch import (
     UNPLANNED_HEADER,
 )
 from coterie.state.durable.calls import MAX_LISTED, MAX_METHOD
-from coterie.state.durable.commands import TICKS, Identity, Mail, Message, Notes, Plan, Tick, TimerChange, cron_in, method_in, seq_of
 from coterie.state.durable.grants import Clock
+from coterie.state.durable.journal_values import Notes
+from coterie.state.durable.messages import TICKS, Identity, Mail, Message, Plan, Tick, TimerChange, cron_in, method_in, seq_of
 from coterie.state.table_kinds import REBUILT, Kind, Scope
 from coterie.state.tables import END, Tables, pack, text_key, time_key
 

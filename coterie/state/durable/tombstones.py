@@ -11,7 +11,9 @@ from itertools import islice
 from typing import Final
 
 from coterie.proto.record_batch import REMOVED_HEADER
-from coterie.state.durable.commands import Checkpoint, Identity, KeyCommit, Message, Notes, Output, Waiting
+from coterie.state.durable.commands import Checkpoint, KeyCommit
+from coterie.state.durable.journal_values import Notes
+from coterie.state.durable.messages import Identity, Message, Output, Waiting
 
 # A process gives this reply for a cancelled message (a tombstone) to confirm that its commit has no effect of that message.
 PASSED: Final = Output("error", "passed", b"")

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from coterie.actors.errors import DiskFull
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
-from coterie.proto.formats import FORMAT_10, FORMAT_11, FORMAT_12
+from coterie.proto.formats import OLDEST_PEER
 from coterie.state.durable.commands import ExpireRows, FireTimers, FireWaits, RecallKeys, ReviewActors
 from coterie.state.durable.full_disks import WaitSearch
 from coterie.state.durable.receipts import MAX_STEP
@@ -49,7 +49,7 @@ class TimerFiring:
         self._leads = topology.leads
 
     def wake_at(self, table: ActorTable) -> float:
-        if not self._leads or table.clock.format < FORMAT_10:
+        if not self._leads or table.format < OLDEST_PEER:
             return math.inf
         if table.schedule.none_before != self._planned[0]:
             self._plan(table.schedule.none_before, self._ports.now())
@@ -59,7 +59,7 @@ class TimerFiring:
         return min(fire_at, max(self._review_at, self._expire_at(table)))
 
     def _expire_at(self, table: ActorTable) -> float:
-        if table.format < FORMAT_12 or not (table or table.receipts.expiring):
+        if not (table or table.receipts.expiring):
             return math.inf
         return -math.inf if table.receipts.is_behind else self._expiry_due
 
@@ -70,7 +70,7 @@ class TimerFiring:
         if now < self.wake_at(table):
             return
         wall = self._ports.wall() * 1000
-        has_gone_back = table.format >= FORMAT_11 and table.schedule.has_gone_back(wall)
+        has_gone_back = table.schedule.has_gone_back(wall)
         may_review = now >= self._review_at
         if may_review and (has_gone_back or table.needs_review):
             self._review_at = math.inf

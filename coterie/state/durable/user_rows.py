@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from coterie.state.durable.commands import RowChanges, Shelf
+from coterie.state.durable.row_values import RowChanges, Shelf
 from coterie.state.table_kinds import REBUILT, Kind, Scope
 from coterie.state.tables import Tables, number_key, pack, text_key
 

@@ -18,9 +18,11 @@ import msgspec
 
 from coterie.state.durable.asks import Party
 from coterie.state.durable.cancels import mailbox_of
-from coterie.state.durable.commands import TIMED_WAITS, EventKind, Identity, Ticket, label_in, size_of, unknown_actor, wrong_address
+from coterie.state.durable.journal_values import TIMED_WAITS, EventKind
+from coterie.state.durable.messages import Identity, Ticket, label_in, size_of
 from coterie.state.durable.node_waits import OpenWait
 from coterie.state.durable.repairs import id_of_message
+from coterie.state.durable.replies import unknown_actor, wrong_address
 from coterie.state.durable.table import ActorTable
 from coterie.state.durable.waiting_calls import WaitingCalls
 from coterie.state.tables import END, text_key

@@ -11,8 +11,8 @@ from itertools import islice
 from typing import Final
 
 from coterie.state.durable.asks import Party
-from coterie.state.durable.commands import kind_of_wait, mark_of
 from coterie.state.durable.journal_entries import Entry, journal_key
+from coterie.state.durable.journal_values import kind_of_wait, mark_of
 from coterie.state.durable.node_waits import OpenWait
 from coterie.state.durable.table import ActorTable
 

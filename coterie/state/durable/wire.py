@@ -1,4 +1,4 @@
-"""Encodes each command of format 9 or later in the earliest possible format."""
+"""Encodes the commands of actors, and decodes those of all formats from 9 on."""
 
 from __future__ import annotations
 
@@ -10,19 +10,10 @@ import msgspec
 
 from coterie.actors.errors import InvalidRequest
 from coterie.proto.command import UnknownCommand
-from coterie.proto.formats import FORMAT_9, FORMAT_10, FORMAT_11, FORMAT_12, FORMAT_13, FORMAT_14, NEWEST_FORMAT, VERSIONS
+from coterie.proto.formats import FORMAT_9, FORMAT_10, FORMAT_11, FORMAT_12, FORMAT_13, FORMAT_14, NEWEST_FORMAT, OLDEST_PEER, VERSIONS
 from coterie.state.declarations import DECLARED
-from coterie.state.durable.commands import (
-    MAX_DATA,
-    Checkpoint,
-    DeleteActor,
-    KeyCommit,
-    KeyCommits,
-    RegisterActor,
-    SendMail,
-    cron_in,
-    is_of_format_10,
-)
+from coterie.state.durable.commands import Checkpoint, DeleteActor, KeyCommit, KeyCommits, RegisterActor, SendMail
+from coterie.state.durable.messages import MAX_DATA, cron_in
 from coterie.state.durable.repairs import ImportKeys, SkipMessage
 
 # For each format, this names the first field that the format has appended to each class. To add a field to a command or to `KeyCommit`,
@@ -34,7 +25,6 @@ _APPENDED: Final[dict[int, dict[type[Any], str]]] = {
     FORMAT_14: {DeleteActor: "history"},
 }
 _LAST_WITH_FIELDS: Final = max(form for form, fields in _APPENDED.items() if KeyCommit in fields)
-_FIELDS_IN_9: Final[dict[type[Any], int]] = {RegisterActor: 3, SendMail: 4, Checkpoint: 16}
 _FORMAT_OF: Final = {version: form for form, version in VERSIONS.items() if form >= FORMAT_9}
 _decoder: Final[Callable[[Any], msgspec.msgpack.Decoder[Any]]] = cache(msgspec.msgpack.Decoder)
 _VERSIONED: Final = msgspec.msgpack.Decoder(tuple[int, bytes])
@@ -52,27 +42,6 @@ _FIELDS_IN: Final = {
     form: {kind: start for kind, additions in _ADDITIONS.items() for later, start, _ in reversed(additions) if later > form}
     for form in _FORMAT_OF.values()
 }
-_FIELDS_IN[FORMAT_9] |= _FIELDS_IN_9
-
-
-def format_for_actor(command: tuple[object, ...]) -> int:
-    """Return the first format of the log in which a command has the right effect."""
-    if _has_paths(command):
-        return FORMAT_14
-    form = _first_to_decode(command)
-    if form > FORMAT_9:
-        return form
-    if isinstance(command, SendMail):
-        return FORMAT_10 if any(map(is_of_format_10, command.mail)) else FORMAT_9
-    if isinstance(command, Checkpoint):
-        return FORMAT_10 if _has_new_fields(command) or any(map(is_of_format_10, command.outputs)) else FORMAT_9
-    return FORMAT_10 if isinstance(command, RegisterActor) and command.keyed else FORMAT_9
-
-
-def _has_paths(command: tuple[object, ...]) -> bool:
-    """Return whether a node of 0.10.0 would skip a part of a command's notes."""
-    commits = command.commits if isinstance(command, KeyCommits) else [command] if isinstance(command, Checkpoint) else []
-    return any(each.notes is not None and (each.notes.paths or each.notes.waits or each.notes.waiting) for each in commits)
 
 
 def _has_new_fields(command: Checkpoint) -> bool:
@@ -98,9 +67,9 @@ def _first_to_decode(command: tuple[object, ...]) -> int:
     return form
 
 
-def encode_for_actor(command: tuple[object, ...]) -> bytes:
-    """Encode a command in the earliest format that can express it."""
-    form = format_for_actor(command)
+def encode_for_actor(command: tuple[object, ...], least: int = OLDEST_PEER) -> bytes:
+    """Encode a command in the format `least`, or in a later one if it needs that."""
+    form = max(least, _first_to_decode(command))
     counts = _FIELDS_IN[form]
     fields = list(command[: counts.get(type(command))])
     if isinstance(command, KeyCommits):
@@ -133,4 +102,4 @@ def _is_known_in(form: int, command: tuple[object, ...]) -> bool:
         return True
     if isinstance(command, Checkpoint):
         return not _has_new_fields(command) and all(output.kind not in ("enqueue", "ask") for output in command.outputs)
-    return isinstance(command, SendMail) or format_for_actor(command) == FORMAT_9
+    return not (isinstance(command, RegisterActor) and command.keyed)

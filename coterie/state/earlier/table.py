@@ -11,7 +11,7 @@ races for a claim. Each command must do exactly what version 0.3.0 does, or 0.2.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from itertools import islice
 from operator import attrgetter
 from typing import Final
@@ -24,8 +24,8 @@ from coterie.state.commands import MAX_TEXT, NOTHING, Counted, Done, Granted, Re
 from coterie.state.earlier import times as task_times
 from coterie.state.earlier.scheduler import Scheduler
 from coterie.state.earlier.store import ALONE_AFTER, FROZEN_TIME, MAX_DECLINED, EarlierQueue, EarlierStore
-from coterie.state.ownership import Lost, Owned, Ownership
-from coterie.state.tasks.base import TaskAssigned, TaskChange, TaskEnded, TaskTrouble
+from coterie.state.ownership import Lost, Owned
+from coterie.state.tasks.base import TaskAssigned, TaskEnded, TaskTrouble
 from coterie.state.tasks.commands import (
     ENDED,
     LEAVING,
@@ -53,15 +53,7 @@ _UNDECODABLE: Final = ("UndecodablePayload: this version of the function has no 
 
 
 class EarlierTable(EarlierStore):
-    """All tasks. After each command that has `stirred` a queue, call `assign`.
-
-    Attributes:
-        wanted: Whether a node has asked for a later format. This is no part of the replicated state.
-    """
-
-    def __init__(self, ownership: Ownership, changed: Callable[[TaskChange], object]) -> None:
-        super().__init__(ownership, changed)
-        self.wanted = False
+    """All tasks. After each command that has `stirred` a queue, call `assign`."""
 
     def upgrade(self, command: UpgradeTasks, index: int) -> Result:
         if self.upgraded:
@@ -398,7 +390,7 @@ class EarlierTable(EarlierStore):
         return task_times.advance_within(self)
 
     def advance(self, command: AdvanceTasks, index: int) -> Result:
-        left, time, self.wanted = MAX_STEP, command.time, True
+        left, time = MAX_STEP, command.time
         if self.upgraded and not time:  # a late request for format 6
             return NOTHING
         expired = {}

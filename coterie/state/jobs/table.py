@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 import attrs
 
 from coterie.actors.errors import InvalidRequest
+from coterie.state.codec import of_row
 from coterie.state.commands import (
     FAILED,
     MAX_TEXT,
@@ -28,7 +29,6 @@ from coterie.state.commands import (
     Result,
     Taken,
     UnregisterJob,
-    of_row,
 )
 from coterie.state.jobs import schedules
 from coterie.state.jobs.commands import ChangeJob, SkipMissedRuns

@@ -12,7 +12,7 @@ from typing import Any, Final, Generic, NamedTuple
 
 import msgspec
 
-from coterie.state.commands import of_row
+from coterie.state.codec import of_row
 from coterie.state.limits import BEFORE_FORMAT_8
 from coterie.state.ownership import Lost, Owned, Ownership
 from coterie.state.tasks.commands import Assignment, SetTaskPolicy, TaskRecord

@@ -1,7 +1,7 @@
 """The commands of tasks, and the record of a task. `commands` encodes them.
 
 Times are milliseconds since the epoch, on the clock of the sender. Processes and nodes of other versions read these by position,
-so a field is never moved or removed. `commands.format_needed` says which format of the log a command needs.
+so a field is never moved or removed.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ from typing import Final, Literal, NamedTuple
 
 import msgspec
 
-from coterie.moved import pickled_as_in_0_10
 from coterie.proto.formats import FORMAT_5, FORMAT_6, FORMAT_7
 from coterie.state.declarations import Effect, declare
 from coterie.transport.tokens import Role
@@ -225,7 +224,6 @@ def declined_pause(declined: int) -> int:
     return min(50 << min(declined, 10), 5000)
 
 
-@pickled_as_in_0_10
 class Progress(NamedTuple):
     """What a task has last reported about its work. `total` is None if it is unknown."""
 

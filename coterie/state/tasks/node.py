@@ -17,7 +17,8 @@ import msgspec
 from coterie.actors.errors import InvalidRequest, NoQuorum, Overloaded
 from coterie.actors.runtime import LightFuture
 from coterie.proto.command import UnknownCommand
-from coterie.state.commands import RETRY, decode
+from coterie.state.codec import decode
+from coterie.state.commands import RETRY
 from coterie.state.ports import Ports
 from coterie.state.processes import Propose
 from coterie.state.state import Change, SharedState

@@ -15,7 +15,7 @@ from coterie.actors.errors import InvalidRequest
 from coterie.actors.messages import StoreStatus, TaskQueueStatus
 from coterie.proto.status_warnings import StatusWarning
 from coterie.state import positions
-from coterie.state.durable.commands import KEYS
+from coterie.state.durable.messages import KEYS
 from coterie.state.limits import BEFORE_FORMAT_8
 from coterie.state.state import SharedState
 from coterie.state.tasks import warnings as task_warnings

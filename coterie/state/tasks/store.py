@@ -12,7 +12,7 @@ from typing import Any, Self
 
 from msgspec.structs import replace
 
-from coterie.state.commands import of_row
+from coterie.state.codec import of_row
 from coterie.state.ownership import Ownership
 from coterie.state.tables import Table, Tables, number_key, time_key
 from coterie.state.tasks.base import ALL_ORDERS, MAX_SEARCH, TaskBase, TaskChange, snapshot_rows

@@ -11,7 +11,7 @@ from coterie.actors.errors import InvalidRequest
 from coterie.actors.runtime.arguments import plain, switch
 from coterie.actors.runtime.durations import seconds
 from coterie.sdk.calls.signatures import job_caller, name_of
-from coterie.state import commands
+from coterie.state import checks
 from coterie.state.commands import RegisterJob
 from coterie.state.jobs import schedules
 
@@ -20,15 +20,15 @@ from coterie.state.jobs import schedules
 class Job:
     """A function that runs on a schedule."""
 
-    function: Callable[..., object]  # `defined`, or an adapter that passes the `Run` by keyword
+    function: Callable[..., object]  # This is either `defined`, or an adapter that passes the `Run` by keyword.
     name: str
-    schedule: str  # see `schedules` for its format
+    schedule: str  # The module `schedules` describes the format.
     tz: tzinfo
     repeat: bool
-    grace: float  # seconds, like `ttl`
+    grace: float  # `grace` and `ttl` are in seconds.
     ttl: float
     wants_run: bool
-    defined: Callable[..., object]  # the application's function
+    defined: Callable[..., object]  # This is the function as the application has defined it.
     process: bool = False
 
     @classmethod
@@ -63,7 +63,7 @@ class Job:
             process = switch(process)
         except ValueError as error:
             raise InvalidRequest(f"job {name!r}: process={process!r} {error}") from None
-        commands.check(RegisterJob(name, "node", "process", schedule, ttl, repeat))
+        checks.check(RegisterJob(name, "node", "process", schedule, ttl, repeat))
         try:
             call, wants_run = job_caller(function)
         except InvalidRequest as error:

@@ -22,7 +22,7 @@ from coterie.actors.runtime import LightFuture
 from coterie.sdk.calls import core
 from coterie.sdk.calls.core import Call, Ending, Execution, Runner
 from coterie.sdk.calls.signatures import fingerprint
-from coterie.state import commands
+from coterie.state import codec, commands
 from coterie.state.commands import FAILED, STOPPED, SUCCEEDED, Claim, Finish, Granted, Refused, Registered
 from coterie.state.jobs import schedules
 from coterie.state.jobs.table import RUNNING, JobRecord, Registration, RunRecord
@@ -33,12 +33,12 @@ from coterie.state.tasks.commands import MAX_SHORT, Outcome
 from coterie.taskqueue.jobs.job import Job
 from coterie.transport.logs import Log
 
-SPREAD: Final = 0.05  # seconds over which the processes spread their claims, so that most of them see that another one was faster
-CLOCK_CHECK: Final = 10.0  # seconds between checks of the wall clock, which may jump
-CLOCK_ERROR: Final = 0.5  # seconds by which the clock may jump between two checks without an effect on due times
-RETRY: Final = 1.0  # seconds before an unanswered request is retried
+SPREAD: Final = 0.05  # The processes spread their claims over this many seconds, so that most of them see that another process was faster.
+CLOCK_CHECK: Final = 10.0  # The wall clock may jump, so it is checked at this interval, in seconds.
+CLOCK_ERROR: Final = 0.5  # The clock may jump by this many seconds between two checks without an effect on due times.
+RETRY: Final = 1.0  # An unanswered request is retried after this many seconds.
 NOT_CARRIED_OUT: Final = (NoQuorum, Overloaded, DiskFull)
-FIRST_PAUSE: Final = 1000  # milliseconds before a job that always runs starts again; doubles with each run that was short
+FIRST_PAUSE: Final = 1000  # A job that always runs starts again after this many milliseconds. The pause doubles with each short run.
 LAST_PAUSE: Final = 60_000
 SHORT_RUN: Final = 60_000
 
@@ -49,9 +49,9 @@ class JobRun(Execution):
     def __init__(self, source: JobRuns, job: Job, claim: Claim) -> None:
         super().__init__(source, Owned("run", job.name, claim.process, claim.due), job.ttl, source.runner.now, job.grace)
         self.job, self.claim = job, claim
-        self.end: Finish | None = None  # the report of its end, until the cluster has answered
+        self.end: Finish | None = None  # This is the report of the run's end, until the cluster has answered it.
         self.retry_at = math.inf
-        self.revoked = False  # whether an operator has cancelled it
+        self.revoked = False  # This is true if an operator has cancelled the run.
 
     def grant(self, granted: Granted) -> None:
         name, due = self.job.name, self.claim.due
@@ -65,18 +65,18 @@ class _Entry:
     """A job of this process. Times other than `next` and `due` are of `clock`."""
 
     job: Job
-    function: str  # see `RegisterJob`
-    rivals: set[str] = attrs.field(factory=set)  # other functions with its name, once they are logged
-    revision: int = 0  # of its registration; 0: it is not registered
+    function: str  # `RegisterJob` documents this field.
+    rivals: set[str] = attrs.field(factory=set)  # These other functions use the same job name, and the log has already warned of them.
+    revision: int = 0  # This is the revision of the job's registration, or 0 if the job is not registered.
     registering: bool = False
     register_at: float = -math.inf
     warned: bool = False
-    next: float = math.inf  # the next due time, in seconds since the epoch
-    due: int | None = None  # a due time to claim, in milliseconds since the epoch
+    next: float = math.inf  # This is the next due time, in seconds since the epoch.
+    due: int | None = None  # This due time is to be claimed, in milliseconds since the epoch.
     claim_at: float = math.inf
-    claimed: JobRun | None = None  # without a final answer yet
-    maybe_granted: bool = False  # whether the cluster may have granted it
-    reported: int = 0  # the token of the last run whose end this process has reported
+    claimed: JobRun | None = None  # The claim of this run has no final answer yet.
+    maybe_granted: bool = False  # This is true if the cluster may have granted `claimed`.
+    reported: int = 0  # This is the token of the last run whose end this process has reported.
 
 
 class JobRuns:
@@ -88,13 +88,13 @@ class JobRuns:
         runner.sources.append(self)
         self._now, self._wall, self._milliseconds = runner.now, runner.ports.wall, runner.milliseconds
         self._entries: dict[str, _Entry] = {}
-        self._runs: list[JobRun] = []  # until the cluster knows their end
+        self._runs: list[JobRun] = []  # A run stays here until the cluster knows its end.
         self._numbers = itertools.count(1)
-        self._changed: set[str] = set()  # jobs whose state must be read again
-        self._records: dict[str, JobRecord] | None = None  # as the node has sent them; None: it runs version 0.1.0, so ask it
+        self._changed: set[str] = set()  # The state of these jobs must be read again.
+        self._records: dict[str, JobRecord] = {}  # These are the jobs as the node has sent them.
         self._reading = False
-        self._skipped = 0  # see `OwnedChanges`
-        self._clock = math.inf  # the wall clock minus the clock of leases
+        self._skipped = 0  # This is `OwnedChanges.skipped` of the latest snapshot.
+        self._clock = math.inf  # This is the wall clock minus the clock of leases, in seconds.
         self._clock_at = self.wake_at = self._now() + CLOCK_CHECK
 
     @property
@@ -108,11 +108,11 @@ class JobRuns:
     def changed(self, message: OwnedChanges) -> None:
         """Process changes of the jobs in the shared state."""
         if message.snapshot:
-            self._skipped, self._records = message.skipped, None if message.rows is None else {}
+            self._skipped, self._records = message.skipped, {}
             for entry in self._entries.values():
-                entry.reported = 0  # a restore may have undone the report
-        if self._records is not None and message.rows is not None:
-            for name in set(message.jobs) - message.rows.keys():  # an operator has removed it while this process was away
+                entry.reported = 0  # A restore may have undone the report.
+        if message.rows is not None:
+            for name in set(message.jobs) - message.rows.keys():  # An operator has removed these jobs while this process was away.
                 self._records.pop(name, None)
             self._records.update(
                 {name: JobRecord.load(msgpack.unpackb(row)) for name, row in message.rows.items() if name in self._entries}
@@ -137,7 +137,7 @@ class JobRuns:
     def wake(self) -> None:
         now, wall = self._now(), self._wall()
         self._clock_at = now + CLOCK_CHECK
-        if wall - now < self._clock - CLOCK_ERROR:  # it was set back, so the next due times are earlier
+        if wall - now < self._clock - CLOCK_ERROR:  # The wall clock was set back, so the next due times are earlier.
             self._changed.update(self._entries)
         self._clock = wall - now
         for name, entry in self._entries.items():
@@ -155,7 +155,7 @@ class JobRuns:
 
     def _ask(self, command: commands.Command, then: Callable[[commands.Result | BaseException], None]) -> None:
         """Send a command, and pass its result or its error to `then`."""
-        self._request(request(command), lambda answer: then(answer.error or commands.decode_result(answer.get().result)))
+        self._request(request(command), lambda answer: then(answer.error or codec.decode_result(answer.get().result)))
 
     def _request(self, message: Request[object], then: Callable[[LightFuture], None]) -> None:
         ports = self.runner.holder_ports
@@ -184,7 +184,7 @@ class JobRuns:
 
     def _read_jobs(self) -> None:
         names, self._changed = list(self._changed), set()
-        if self._records is not None and all(name in self._records for name in names):
+        if all(name in self._records for name in names):
             for name in names:
                 self._look_at(self._entries[name], job_document(self._records[name], self._milliseconds()))
             return
@@ -195,19 +195,20 @@ class JobRuns:
     def _jobs_read(self, names: list[str], answer: LightFuture) -> None:
         self._reading = False
         if answer.error is not None:
-            for name in names:  # look again soon
+            for name in names:  # The jobs are read again soon.
                 self._entries[name].next = self._wall() + RETRY
             return
         rows = msgpack.unpackb(answer.get())
         for name in names:
             if name in rows:
                 self._look_at(self._entries[name], rows[name])
-            else:  # the cluster was restored from an older backup
+            else:  # The cluster was restored from an older backup.
                 self._entries[name].revision = 0
 
     def _look_at(self, entry: _Entry, row: dict[str, Any]) -> None:
         """Update a job from the shared state: detect lost runs, and schedule a claim."""
-        known = max(row["revision"], self._skipped)  # after a restore, the cluster will never know more from the time before
+        # After a restore, the cluster will never learn the skipped revisions, so they count as known.
+        known = max(row["revision"], self._skipped)
         is_registered = (self._owner, self._process) in [tuple(each[:2]) for each in row["registrations"]]
         if known >= entry.revision and not is_registered:
             entry.revision = 0
@@ -235,11 +236,12 @@ class JobRuns:
         elif entry.claimed is None and (due != entry.due or entry.claim_at == math.inf):
             always_runs = row["schedule"] == schedules.ALWAYS
             pause = pause_before([_run_row(run) for run in row["recent"]], self._milliseconds()) if always_runs else 0
-            entry.due = due + pause  # so that the cluster refuses the claim if another process has run the job meanwhile
+            # The pause is part of the due time, so that the cluster refuses the claim if another process has run the job meanwhile.
+            entry.due = due + pause
             entry.claim_at = now + pause / 1000 + self.runner.ports.random() * SPREAD
 
     def _warn_of_rivals(self, entry: _Entry, registrations: list[list[object]]) -> None:
-        for other in (commands.of_row(Registration, values) for values in registrations):
+        for other in (codec.of_row(Registration, values) for values in registrations):
             if other.process != self._process and other.function not in ("", entry.function, *entry.rivals):
                 entry.rivals.add(other.function)
                 text = "the job %r is the function %r here, but %r in a process on node %s, so either may get a run; %s"
@@ -255,7 +257,8 @@ class JobRuns:
             job = entry.job
             claim = Claim(job.name, entry.due, self._owner, self._process, next(self._numbers), job.ttl, self._milliseconds())
             entry.claimed, entry.maybe_granted = JobRun(self, job, claim), False
-        # The time becomes the start of the run. With that of the first attempt, runs that were missed since would count as overlapping.
+        # The claim's time becomes the start of the run.
+        # With the time of the first attempt, runs missed since then would count as overlapping.
         self._ask(entry.claimed.claim._replace(time=self._milliseconds()), partial(self._claimed, entry))
 
     def _claimed(self, entry: _Entry, result: commands.Result | BaseException) -> None:
@@ -264,12 +267,12 @@ class JobRuns:
         if isinstance(result, Exception) and not self.runner.leaving:
             entry.maybe_granted = entry.maybe_granted or not isinstance(result, NOT_CARRIED_OUT)
             if entry.maybe_granted:
-                entry.claim_at = self._now() + RETRY  # the run may belong to this process, so ask again
-            else:  # look again soon, since a later run may be due by then
+                entry.claim_at = self._now() + RETRY  # The run may belong to this process, so the claim is repeated.
+            else:  # The job is read again soon, because a later run may be due by then.
                 entry.claimed, entry.due, entry.next = None, None, min(entry.next, self._wall() + RETRY)
             return
         entry.claimed, entry.due = None, None
-        record = (self._records or {}).get(run.job.name)
+        record = self._records.get(run.job.name)
         change_is_on_its_way = isinstance(result, Granted) and record is not None and record.revision < result.token
         if not change_is_on_its_way:
             self._changed.add(run.job.name)
@@ -282,7 +285,7 @@ class JobRuns:
                 self.runner.finish(run, core.STOPPED)
                 return
             if self.runner.leaving:
-                run.warn()  # no other process may get this run, so it begins here and has its grace period
+                run.warn()  # No other process may get this run, so it begins here and has its grace period.
             self.runner.take(run)
 
     def begin(self, execution: Execution) -> None:
@@ -328,7 +331,7 @@ class JobRuns:
         entry.reported = run.token
 
         def answered(result: commands.Result | BaseException) -> None:
-            if isinstance(result, Exception):  # look again soon
+            if isinstance(result, Exception):  # After an error, the job is read again soon.
                 entry.reported, entry.next = 0, min(entry.next, self._wall() + RETRY)
 
         self._ask(Finish(entry.job.name, run.due, run.token, STOPPED, "its process does not know the run", self._milliseconds()), answered)
@@ -338,7 +341,7 @@ class JobRuns:
             run.warn()
             self._ask(commands.UnregisterJob(run.job.name, self._owner, self._process, self._milliseconds()), lambda result: None)
             if run.job.schedule == schedules.ALWAYS:
-                run.stop()  # it would never end
+                run.stop()  # A job that always runs would never end by itself.
 
 
 def pause_before(runs: Sequence[RunRecord], now: int) -> int:
@@ -356,9 +359,10 @@ def pause_before(runs: Sequence[RunRecord], now: int) -> int:
             break
         short += 1
     pause: int = min(LAST_PAUSE, FIRST_PAUSE << max(0, short - 1))
-    return min(pause, max(0, runs[-1].ended + pause - now))  # the clock of another host may be ahead
+    # The wait is capped at `pause`, because the clock of another host may be ahead.
+    return min(pause, max(0, runs[-1].ended + pause - now))
 
 
 def _run_row(values: list[object]) -> RunRecord:
-    run: RunRecord = commands.of_row(RunRecord, values)
+    run: RunRecord = codec.of_row(RunRecord, values)
     return run

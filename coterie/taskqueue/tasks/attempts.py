@@ -11,8 +11,9 @@ from coterie.sdk.calls.core import STOPPED, Call, Ending, Execution, Source, Tas
 from coterie.state.ownership import Owned
 from coterie.state.tasks.commands import Outcome, Progress, TaskRecord
 
-FROZE: Final = 0.5  # seconds by which this process must notice a timeout late to conclude that it was frozen
-POSTPONED: Final = Ending(Outcome.POSTPONED, after=1.0)  # at once, the task would circle in a process that still takes tasks
+FROZE: Final = 0.5  # If this process notices a timeout more than this many seconds late, it concludes that it was frozen.
+# Without the pause, the task would keep returning to a process that still takes tasks.
+POSTPONED: Final = Ending(Outcome.POSTPONED, after=1.0)
 
 
 class Attempt(Execution):
@@ -21,7 +22,7 @@ class Attempt(Execution):
     def __init__(self, source: Source, task: TaskRecord, options: TaskOptions) -> None:
         run = task.run
         assert run is not None
-        if run.retries is not None and run.retries != options.retries:  # during a deploy
+        if run.retries is not None and run.retries != options.retries:  # The two numbers can differ during a deploy.
             options = options._replace(retries=run.retries)
         super().__init__(source, Owned("task", task.id, run.process), run.ttl, source.runner.now, options.grace)
         self.task = task
@@ -29,17 +30,19 @@ class Attempt(Execution):
         self.options = options
         self.token = run.token
         self.call = Call("task", task.name, task.id, task.due, task.attempt, run.token, task, options)
-        self.forced = LightFuture()  # resolved when it is cancelled with `force`
-        self.on_last_timeout: Callable[[str], object] = lambda error: None  # gets the error if a timeout fails the task for good
-        self.expires = math.inf  # from then on its function must not be called, in milliseconds since the epoch
-        self.since = -math.inf  # when it became QUEUED, and later RUNNING
-        self.waits = 0  # for how many other tasks its function waits
-        self.wanted: Collection[str] = ()  # these two belong to its `Run`, and the function's threads change them
+        self.forced = LightFuture()  # This future resolves when the attempt is cancelled with `force`.
+        # This callback gets the error if a timeout fails the task permanently.
+        self.on_last_timeout: Callable[[str], object] = lambda error: None
+        self.expires = math.inf  # The function must not be called from this time on, in milliseconds since the epoch.
+        self.since = -math.inf  # The attempt became QUEUED, or later RUNNING, at this time.
+        self.waits = 0  # The function waits for this many other tasks.
+        self.wanted: Collection[str] = ()  # `wanted` and `polled` belong to the attempt's `Run`, and the function's threads change them.
         self.polled: Collection[str] = ()
-        self.noted = False  # the cluster knows that it has begun, or soon will
-        self.progress: Progress | None = None  # the latest, until it is sent
-        self.progress_at = -math.inf  # when the next may be sent
-        self._entry: dict[None, bool] = {}  # the first of `enter` and `refuse_entry` decides, and `setdefault` is atomic
+        self.noted = False  # This is true if the cluster knows, or soon will know, that the attempt has begun.
+        self.progress: Progress | None = None  # This is the latest progress, until it is sent.
+        self.progress_at = -math.inf  # The next progress may be sent at this time.
+        # The first call of `enter` or `refuse_entry` decides. This is a dict, because `setdefault` is atomic.
+        self._entry: dict[None, bool] = {}
 
     @property
     def has_expired(self) -> bool:
@@ -64,7 +67,7 @@ class Attempt(Execution):
     def _overrule(self, own: Ending) -> Ending | None:
         runner = self.source.runner
         late = self._now() - self.limit
-        if late < 0:  # once it is lost, the cluster may refuse any outcome, so no hook may see one
+        if late < 0:  # Once the attempt is lost, the cluster may refuse any outcome, so no hook may see an outcome.
             return STOPPED if self.lost.is_set() else super()._overrule(own)
         is_cancelled = self.interrupted.done and not self.lost.is_set()
         if runner.leaving or is_cancelled:

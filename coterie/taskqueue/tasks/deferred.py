@@ -15,26 +15,25 @@ from collections.abc import Callable, Generator, Iterable, Sequence
 from contextvars import ContextVar
 from typing import Final, NamedTuple, TypeVar
 
-from coterie.actors.errors import BatchFailed, Indeterminate, InvalidRequest, Overloaded, UnknownTask, VersionMismatch, describe
+from coterie.actors.errors import BatchFailed, Indeterminate, InvalidRequest, Overloaded, UnknownTask, describe
 from coterie.actors.host_process import forks
 from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.orm.transactions import TRANSACTIONS
 from coterie.actors.runtime import LightFuture, gather
 from coterie.sdk.calls.run import CURRENT
 from coterie.sdk.link import Link, batching
-from coterie.state import commands
-from coterie.state.earlier.format5 import needs_upgrade
+from coterie.state import checks, codec, commands
 from coterie.state.messages import MAX_BATCH
 from coterie.state.tasks.commands import Enqueue, is_celery
 from coterie.taskqueue.tasks import duplicates
 from coterie.transport.interruptions import is_interruption
 
-WINDOW: Final = 16  # requests of one sender that wait for their answers; together they fill the node's window
-CANCEL_DELAY: Final = 60_000  # milliseconds by which a task is delayed that is sent only to be cancelled
+WINDOW: Final = 16  # Up to this many requests of one sender wait for their answers. Together they fill the node's window.
+CANCEL_DELAY: Final = 60_000  # A task that is sent only to be cancelled is delayed by this many milliseconds.
 
 T = TypeVar("T")
 
-# Work that yields each future for which it must wait, so that threads and coroutines can share its code.
+# `Steps` yield each future for which they must wait, so that threads and coroutines can share the same code.
 Steps = Generator[LightFuture, None, None]
 
 
@@ -48,20 +47,22 @@ class Deferred:
     """
 
     def __init__(self, command: Enqueue, node: Callable[[], Link], stamp: Callable[[Enqueue], Enqueue], own_id: bool) -> None:
-        if own_id or command.order_key or command.headers or command.label:  # the task has checked all other fields
-            commands.check(command)
+        if own_id or command.order_key or command.headers or command.label:  # `Task` has already checked all other fields.
+            checks.check(command)
         self.id, self.name = command.id, command.label or command.task
-        self.queue = command.task if is_celery(command.task) else ""  # see `refusal`
-        self.wanted: Callable[[], bool] = lambda: True  # a holder that learns of no rollback sets this. False: it counts as dropped
-        self.error: BaseException | None = None  # why the task was not stored, or may not be. None while it is held, and once it is stored
-        self.when_stored: list[Callable[[], object]] = []  # called in the thread that has sent it. They must not raise
+        self.queue = command.task if is_celery(command.task) else ""  # Only a Celery task has a queue here, which is passed to `refusal`.
+        # A holder that is not notified of rollbacks sets this callback. If it returns False, the task counts as dropped.
+        self.wanted: Callable[[], bool] = lambda: True
+        # This says why the task was not stored, or may not be. It is None while the task is held, and once the task is stored.
+        self.error: BaseException | None = None
+        self.when_stored: list[Callable[[], object]] = []  # These callbacks run in the thread that has sent the task. They must not raise.
         self._node, self._stamp, self._key = node, stamp, command.order_key
-        self._newer = needs_upgrade(command)  # a cluster with old nodes refuses the whole request, so it has only such tasks
         self._run = _running()
         self._sender, self._own_id = _sender(), own_id
         self._is_caller = own_id and duplicates.is_caller(command.id)
         self._is_duplicate = False
-        self._unsent = [command]  # `pop` is atomic, so one thread takes it, and a signal handler can't deadlock
+        # `pop` is atomic, so only one thread takes the command. No lock is needed, so a signal handler can't deadlock.
+        self._unsent = [command]
         self._holds: list[None] = []
         self._settled = LightFuture()
         self._dropped = self._cancelling = False
@@ -142,8 +143,8 @@ def _sender() -> _Sender:
 
 
 _numbers: Final = itertools.count()
-_pending: Final[weakref.WeakValueDictionary[int, Deferred]] = weakref.WeakValueDictionary()  # oldest first
-forks.reset_after_fork(_pending.clear)  # the parent sends them
+_pending: Final[weakref.WeakValueDictionary[int, Deferred]] = weakref.WeakValueDictionary()  # The oldest task comes first.
+forks.reset_after_fork(_pending.clear)  # The parent sends the pending tasks.
 
 
 def _all_pending() -> list[Deferred]:
@@ -170,7 +171,8 @@ class Batch:
 
     def __init__(self) -> None:
         self._tasks: list[Deferred] = []
-        self._lock = threading.RLock()  # threads may inherit a batch, and enqueue while it ends. So may a signal handler
+        # Threads may inherit a batch, and enqueue while it ends. The lock is reentrant, because a signal handler may do the same.
+        self._lock = threading.RLock()
         self._outer: Batch | None = None
         self._open, self._forks = False, -1
 
@@ -180,12 +182,12 @@ class Batch:
         forks.notice()
         self._outer, self._forks = _open_batch(), forks.count
         _BATCH.set(self)
-        self._open = True  # last: if a signal handler raises earlier, no `__exit__` follows
+        self._open = True  # This line comes last, because no `__exit__` follows if a signal handler raises earlier.
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         try:
             run(self._ending(kind))
-        finally:  # also if a signal handler raises, or this batch would hold back all later tasks of the thread
+        finally:  # The batch must close even if a signal handler raises, or it would hold back all later tasks of the thread.
             self._open = False
 
     async def __aenter__(self) -> None:
@@ -195,9 +197,9 @@ class Batch:
         await arun(self._ending(kind))
 
     def _ending(self, raised: type[BaseException] | None) -> Steps:
-        # `_BATCH` stays, and its readers skip a closed batch. The garbage collector may run this in an unrelated context.
+        # `_BATCH` is not reset, because the garbage collector may run this in an unrelated context. Its readers skip a closed batch.
         forks.notice()
-        if self._forks != forks.count:  # the parent sends them
+        if self._forks != forks.count:  # After a fork, the parent sends the tasks.
             return
         with self._lock:
             self._open = False
@@ -252,7 +254,7 @@ def defer(create: Callable[[], Deferred], on_commit: bool | None) -> Deferred | 
         transaction(task)
     if batch is not None:
         task.hold()
-        if not _join_batch([task]):  # another thread has ended it
+        if not _join_batch([task]):  # Another thread has ended the batch.
             task._holds.pop()
             if transaction is None:
                 task._take()
@@ -330,7 +332,7 @@ def run(steps: Steps) -> None:
 
 async def arun(steps: Steps) -> None:
     """Carry out steps without blocking the event loop."""
-    with IMPORTING:  # a service without coroutines never imports asyncio
+    with IMPORTING:  # The import is local, so that a service without coroutines never loads asyncio.
         from coterie.sdk.futures import resolved
     with contextlib.closing(steps):
         for future in steps:
@@ -350,7 +352,7 @@ def _sending(tasks: Sequence[Deferred]) -> Steps:
     another. So a request waits for the earlier ones that have one of its keys.
     """
     left, under_way = deque(tasks), deque[_Request]()
-    error: BaseException | None = None  # the first one that the remaining tasks would get too
+    error: BaseException | None = None  # This is the first error that the remaining tasks would get too.
     sent: list[Deferred] = []
     try:
         while left:
@@ -366,18 +368,18 @@ def _sending(tasks: Sequence[Deferred]) -> Steps:
             if (request := _send_next(left)) is not None:
                 under_way.append(request)
                 sent += request.tasks
-    finally:  # also if the caller is interrupted or cancelled
+    finally:  # The remaining tasks must be settled even if the caller is interrupted or cancelled.
         why = f"an earlier task failed with {describe(error)}" if error is not None else "the caller was interrupted"
         for task in left:
             if task._take() is not None:
                 task._settle(UnknownTask(f"task {task.name} ({task.id}) was never sent, because {why}"))
     for request in under_way:
         yield request.settled
-    if others := [task._settled for task in tasks if not task._settled.done]:  # another thread sends them
+    if others := [task._settled for task in tasks if not task._settled.done]:  # Another thread is sending these tasks.
         yield gather(others)
     for task in tasks:
         while task.error is None and task.when_stored:
-            with contextlib.suppress(IndexError):  # another thread was faster
+            with contextlib.suppress(IndexError):  # Another thread may take the last callback first.
                 task.when_stored.pop()()
     yield from duplicates.reporting(
         [duplicates.Duplicate(task.name, task.id, task._node, task._is_caller) for task in sent if task._is_duplicate]
@@ -386,9 +388,9 @@ def _sending(tasks: Sequence[Deferred]) -> Steps:
 
 def _send_next(left: deque[Deferred]) -> _Request | None:
     """Send as many of the first tasks as fit into one request."""
-    node, newer, batch, request = left[0]._node, left[0]._newer, batching.Batch[Deferred](), _Request([], set(), LightFuture())
+    node, batch, request = left[0]._node, batching.Batch[Deferred](), _Request([], set(), LightFuture())
     try:
-        while left and not batch.full and left[0]._node == node and left[0]._newer == newer:
+        while left and not batch.full and left[0]._node == node:
             task = left.popleft()
             if task.held and not task.wanted():
                 task.drop("its transaction was rolled back")
@@ -398,8 +400,8 @@ def _send_next(left: deque[Deferred]) -> _Request | None:
             request.keys.add(task._key)
             command = task._stamp(command)
             command = command._replace(due=command.due + CANCEL_DELAY) if task._cancelling else command
-            batch.add(commands.encode(command), task)
-    except BaseException as error:  # the tasks that were taken must not wait forever
+            batch.add(codec.encode(command), task)
+    except BaseException as error:  # The tasks that were taken must not wait forever.
         for task in request.tasks:
             task._settle(batching.interrupted() if is_interruption(error) else error)
         request.settled.set()
@@ -412,7 +414,7 @@ def _send_next(left: deque[Deferred]) -> _Request | None:
     def answered(answer: LightFuture) -> None:
         for task, outcome in batch.outcomes(answer):
             task._is_duplicate = outcome == duplicates.UNCHANGED and not task.queue
-            task._settle(old_node(task._node) if isinstance(outcome, VersionMismatch) else refusal(task.name, task.id, outcome, task.queue))
+            task._settle(refusal(task.name, task.id, outcome, task.queue))
         request.settled.set()
 
     batch.send(node, answered)
@@ -427,7 +429,7 @@ def refusal(name: str, task_id: str, outcome: bytes | BaseException, queue: str 
     """
     if isinstance(outcome, BaseException):
         return outcome
-    result = commands.decode_result(outcome)
+    result = codec.decode_result(outcome)
     if isinstance(result, commands.Refused):
         return Overloaded(f"{_subject(name, queue)} was not enqueued: {result.text}", reason="tasks_full")
     if isinstance(result, commands.Taken):
@@ -439,11 +441,3 @@ def _subject(name: str, queue: str) -> str:
     if not queue:
         return f"task {name!r}"
     return f"a message for the queue {queue!r}" if name == queue else f"the message {name!r} for the queue {queue!r}"
-
-
-def old_node(node: Callable[[], Link]) -> InvalidRequest:
-    """Return the error for a node whose version lacks tasks, or an option of them."""
-    return InvalidRequest(
-        f"the node of this host runs a version of coterie without tasks ({node().node}), or without this option of them; "
-        "nothing was changed: upgrade all nodes first"
-    )

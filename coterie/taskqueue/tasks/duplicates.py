@@ -15,16 +15,17 @@ from coterie.actors.runtime import LightFuture
 from coterie.proto.packing import pack
 from coterie.sdk.calls.run import CURRENT
 from coterie.sdk.link import Link
-from coterie.state.commands import Done, encode_result
+from coterie.state.codec import encode_result
+from coterie.state.commands import Done
 from coterie.state.messages import StateRead
 from coterie.state.tasks.commands import decode_task
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 from coterie.transport.logs import Log
 
 LOG: Final = Log("coterie.tasks")
-UNCHANGED: Final = encode_result(Done(0))  # the outcome of a duplicate
-READ_TIMEOUT: Final = 1.0  # seconds
-WINDOW: Final = 64  # reads that wait for their answers
+UNCHANGED: Final = encode_result(Done(0))  # An `enqueue` with a duplicate id has this outcome.
+READ_TIMEOUT: Final = 1.0  # A read of the existing task may take this many seconds.
+WINDOW: Final = 64  # Up to this many reads wait for their answers at a time.
 
 _warnings: Final = Repeats(FAILURES_EVERY)
 
@@ -55,7 +56,7 @@ def reporting(duplicates: Sequence[Duplicate]) -> Generator[LightFuture, None, N
     for start in range(0, len(others), WINDOW):
         try:
             yield from _reporting_failed(others[start : start + WINDOW])
-        except (CoterieError, pykka.ActorDeadError):  # the `enqueue` has succeeded, and a missing warning must not fail it
+        except (CoterieError, pykka.ActorDeadError):  # The `enqueue` has succeeded, and a missing warning must not fail it.
             return
 
 
@@ -63,7 +64,7 @@ def _reporting_failed(duplicates: Sequence[Duplicate]) -> Generator[LightFuture,
     # The node has just applied the `enqueue`, so its own copy is new enough.
     reads = [each.node().ask(StateRead("task", pack((each.id,)), READ_TIMEOUT, consistency="local"), block=False) for each in duplicates]
     for each, read in zip(duplicates, reads, strict=True):
-        answered = LightFuture()  # unlike the read, it never fails
+        answered = LightFuture()  # Unlike the read, this future never fails.
         read.on_done(answered.set)
         yield answered
         task = decode_task(read.get())

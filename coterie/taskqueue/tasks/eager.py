@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from coterie.actors.errors import CoterieError, InvalidRequest, RejectRecord, Retry, describe
 from coterie.sdk.calls.core import Call
 from coterie.sdk.calls.run import CURRENT, Run
-from coterie.state import commands
+from coterie.state import checks
 from coterie.state.messages import random_id
 from coterie.state.tasks.commands import HOOK_PREFIX, Assignment, Enqueue, Progress, TaskRecord
 from coterie.taskqueue.tasks.invocation import Scope, explain
@@ -33,24 +33,24 @@ from coterie.transport.interruptions import raise_if_interrupted
 from coterie.transport.logs import Log
 
 LOG: Final = Log("coterie.functions")
-MAX_POSTPONED: Final = 100  # times that a task may raise `Retry`. Without a limit, a test that waits for it would hang
-MAX_RECORDS: Final = 10_000  # a server for development may stay in the eager mode for weeks
-WORKER: Final = "eager"  # in place of a node and a process
+MAX_POSTPONED: Final = 100  # A task may raise `Retry` this many times. Without a limit, a test that waits for the task would hang.
+MAX_RECORDS: Final = 10_000  # The records are limited, because a development server may stay in eager mode for weeks.
+WORKER: Final = "eager"  # This name stands in for the node and the process of an eager task.
 
 
 class EagerTasks:
     """The eager mode of a cluster object. See `eager_mode.EagerMode`."""
 
     def __init__(self, tasks: Mapping[str, AnyTask], propagates: bool = False) -> None:
-        self.tasks = tasks  # of the cluster object, by name
-        self.propagates = propagates  # whether `enqueue` raises the exception of a task that has failed for good
+        self.tasks = tasks  # These are the tasks of the cluster object, by name.
+        self.propagates = propagates  # If this is true, `enqueue` raises the exception of a task that has failed permanently.
         self.records: OrderedDict[str, TaskRecord] = OrderedDict()
 
     def run(self, task: AnyTask, command: Enqueue) -> None:
         """Run a task to its end in this thread, and then the hooks for its failure."""
         eager = _Eager(self, task, command)
         while eager.is_open:
-            contextvars.Context().run(eager.attempt)  # as in a worker, only the hooks carry the caller's variables
+            contextvars.Context().run(eager.attempt)  # As in a worker, only the hooks carry the caller's variables.
         for hook, call in eager.hook_calls():
             self.run(hook, call)
         eager.propagate()
@@ -79,10 +79,10 @@ class _Eager:
     """One task on its way from `waiting` to its ending."""
 
     def __init__(self, mode: EagerTasks, task: AnyTask, command: Enqueue) -> None:
-        commands.check(command)
+        checks.check(command)
         self._mode = mode
         self._task = task
-        self._error: BaseException | None = None  # with which it has failed for good
+        self._error: BaseException | None = None  # The task has failed permanently with this error.
         self._record = TaskRecord(0, command.id, command.task, command.arguments, "waiting", command.time, command.due, command.order_key)
         earlier = mode.records.get(command.id)
         self._is_new = earlier is None or earlier.state == "cancelled"
@@ -131,7 +131,8 @@ class _Eager:
         try:
             with Scope(call, run, self._task.around).entered():
                 yield values
-        except (Exception, SystemExit) as error:  # noqa: BLE001 - others, such as Ctrl+C and `pytest.fail`, are meant for the caller
+        except (Exception, SystemExit) as error:  # noqa: BLE001
+            # Other exceptions, such as Ctrl+C and `pytest.fail`, are meant for the caller.
             raise_if_interrupted(error)
             self._failed(call, error)
         else:
@@ -157,7 +158,7 @@ class _Eager:
     def _succeeded(self, call: Call, value: object) -> None:
         try:
             self._end("succeeded", result=self._task.codec().encode_result(value), error="", arguments=b"")
-        except Exception as error:  # noqa: BLE001 - the result's own methods run here
+        except Exception as error:  # noqa: BLE001 - The result's own methods run here.
             raise_if_interrupted(error)
             text = str(error) if isinstance(error, CoterieError) else describe(error)
             LOG.warning("%s has succeeded, but its result is not stored: %s", str(call), text)
@@ -205,14 +206,15 @@ def _wait_for(awaitable: Awaitable[object]) -> object:
         asyncio.get_running_loop()
     except RuntimeError:
         pass
-    else:  # the caller blocks its own event loop
+    else:  # The caller blocks its own event loop, so the coroutine needs another thread.
         with ThreadPoolExecutor(1) as other:
             return other.submit(contextvars.copy_context().run, _on_new_loop, awaited).result()
-    if _uses_django():  # so that its queries return to this thread, and to its transaction
+    if _uses_django():  # With `async_to_sync`, the coroutine's queries return to this thread and its transaction.
         return sys.modules["asgiref.sync"].async_to_sync(awaited)()
     return _on_new_loop(awaited)
 
 
 def _on_new_loop(function: Callable[[], Any]) -> object:
-    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:  # unlike `asyncio.run`, it leaves the thread's own loop alone
+    # Unlike `asyncio.run`, this runner leaves the thread's own loop alone.
+    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
         return runner.run(function())

@@ -22,7 +22,7 @@ class EagerMode(Protocol):
     async def arun(self, task: Any, command: Enqueue) -> None: ...
 
 
-# By the `_task_node` of a cluster object. Each returns the mode of this moment, since a test may override Django's settings.
+# The key is the `_task_node` of a cluster object. Each value returns the current mode, because a test may override Django's settings.
 MODES: Final[dict[object, Callable[[], EagerMode | None]]] = {}
 
 

@@ -10,8 +10,8 @@ from typing import Final
 
 from coterie.sdk.pace import Pace
 
-USUAL_STEP: Final = 256  # tasks. Up to this concurrency, a process offers all its slots unless its node is slow
-RECOVERY: Final = 10.0  # seconds after which a step that was cut doubles, even without the load that would prove the node fast
+USUAL_STEP: Final = 256  # Up to this concurrency, a process offers all its slots unless its node is slow.
+RECOVERY: Final = 10.0  # A step that was cut doubles after this many seconds, even without the load that would prove the node fast.
 
 
 class Intake:
@@ -21,9 +21,9 @@ class Intake:
         self._pace = Pace(USUAL_STEP)
         self._recover_at = math.inf
         self._unanswered = 0
-        self._expected = 0  # answers until the end of this round
-        self._count = 0  # answers in this round
-        self._slowest = 0.0  # seconds
+        self._expected = 0  # The current round ends after this many more answers.
+        self._count = 0  # This many answers have arrived in the current round.
+        self._slowest = 0.0  # The slowest answer of the current round took this many seconds.
 
     def step(self, now: float) -> int:
         """Return the slots to offer beyond those of the attempts that last."""

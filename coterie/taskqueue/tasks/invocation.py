@@ -21,7 +21,6 @@ from coterie.actors.host_process import forks
 from coterie.actors.orm.databases import FreshConnections, like_a_request
 from coterie.actors.runtime.durations import seconds
 from coterie.actors.tracing import TRACING
-from coterie.moved import pickled_as_in_0_10
 from coterie.sdk.calls import hooks, signals
 from coterie.sdk.calls.core import Call, Ending
 from coterie.sdk.calls.interruptions import LoopEnded
@@ -37,13 +36,12 @@ from coterie.transport.logs import Log
 if TYPE_CHECKING:
     from coterie.taskqueue.tasks.task import AnyTask
 
-START_PAUSE: Final = 1.0  # seconds until a task that could not be called is tried again
+START_PAUSE: Final = 1.0  # A task that could not be called is tried again after this many seconds.
 
 Definition: TypeAlias = "Job | AnyTask"
-Judge = Callable[[Ending], Ending | None]  # see `Execution.judge`
+Judge = Callable[[Ending], Ending | None]  # A `Judge` works like `Execution.judge`.
 
 
-@pickled_as_in_0_10
 class HandBack(Retry):
     """This process lacks the code for a task, but another one may have it."""
 
@@ -61,13 +59,15 @@ class Scope:
 
     def __init__(self, call: Call, run: Run, around: Sequence[Callable[[Run], object]]) -> None:
         self._call, self._run, self._around = call, run, around
-        self.failed_in: contextvars.Context | None = None  # the variables when the call raised, for the log record of the failure
+        # These are the context variables at the moment when the call raised. The log record of the failure uses them.
+        self.failed_in: contextvars.Context | None = None
 
     def entered(self) -> contextlib.AbstractContextManager[None]:
         """Surround the function. An exception of a hook fails the call."""
         task = self._call.task
         is_traced = task is not None and bool(task.headers or TRACING.refresh())
-        return self._observers() if is_traced or self._around or hooks.INTEGRATIONS else _Unwrap()  # most calls need no slow stack
+        # Most calls can skip the slow stack of observers.
+        return self._observers() if is_traced or self._around or hooks.INTEGRATIONS else _Unwrap()
 
     @contextlib.contextmanager
     def _observers(self) -> Iterator[None]:
@@ -102,7 +102,8 @@ class Invocation:
         self._log = log
         due = datetime.fromtimestamp(call.due // 1000, UTC).replace(microsecond=call.due % 1000 * 1000)
         due = due.astimezone(definition.tz) if isinstance(definition, Job) else due
-        # The function sees this. `stopping.set` asks it to end soon, `_cancel` also cancels a coroutine, and `_on_progress` gets reports.
+        # The function sees this `Run`.
+        # `stopping.set` asks the function to end soon, `_cancel` also cancels a coroutine, and `_on_progress` gets its reports.
         self.run = Run(call.id, due, call.attempt, call.token, item, confirm)
         self.run.name = (call.task and call.task.label) or call.name
         self.run._call = call
@@ -120,7 +121,7 @@ class Invocation:
 
     def perform(self, loop: EventLoop) -> Ending:
         """Call the function from this thread, and wait. Raises only after a fork."""
-        return contextvars.Context().run(self._perform, loop)  # no call sees the variables of an earlier one
+        return contextvars.Context().run(self._perform, loop)  # With a new context, no call sees the variables of an earlier call.
 
     def _perform(self, loop: EventLoop) -> Ending:
         run = self.run
@@ -131,13 +132,13 @@ class Invocation:
                 return loop.coroutines().run(self.perform_async(loop), run._began_async)
             with FreshConnections(last=self.call.kind == "job", shared=True), self._scope.entered():
                 try:
-                    value = loop.resolve(self._call(), run._began_async, run.name)  # a plain wrapper may return a coroutine
+                    value = loop.resolve(self._call(), run._began_async, run.name)  # A plain wrapper may return a coroutine.
                 except BaseException as error:
                     self._conclude(error)
                     raise
                 self._conclude(None)
         except BaseException as error:
-            if forks.count != self._forks:  # a copy of this thread in a forked child, which must not report for its parent
+            if forks.count != self._forks:  # This is a copy of the thread in a forked child, which must not report for its parent.
                 raise
             return self.failed(error)
         return self._succeeded(value)
@@ -146,7 +147,7 @@ class Invocation:
         try:
             return self._bound()()
         except SystemExit as error:
-            if forks.count != self._forks:  # the function has forked, and outside the main thread `sys.exit` would end no process
+            if forks.count != self._forks:  # The function has forked, and outside the main thread `sys.exit` would end no process.
                 _exit(error.code)
             raise
 
@@ -156,24 +157,25 @@ class Invocation:
         task = loop.coroutines().current_task()
         try:
             value = await like_a_request(self._await(loop), self.run.name)
-        except BaseException as error:  # a cancellation ends the task anyway
-            if loop.coroutines().current_task() is not task:  # the garbage collector closes the coroutine of a loop that has ended
+        except BaseException as error:  # A cancellation is caught too, because the asyncio task ends here anyway.
+            if loop.coroutines().current_task() is not task:  # The garbage collector closes the coroutine of a loop that has ended.
                 raise
-            if loop.coroutines().is_closing():  # the call ends with LoopEnded
+            if loop.coroutines().is_closing():  # The loop is closing, so the call ends with LoopEnded.
                 raise
             return self.failed(error)
         return self._succeeded(value)
 
     async def _await(self, loop: EventLoop) -> object:
-        import asyncio  # a service without coroutines never imports it
+        import asyncio  # The import is local, so that a service without coroutines never loads asyncio.
 
         with self._scope.entered():
             try:
                 value = await self._bound()()
-            except GeneratorExit:  # no `await` may follow
+            except GeneratorExit:  # No `await` may follow a GeneratorExit.
                 raise
             except BaseException as error:
-                if _is_failure(error) and (pause := self.run._take_pause()):  # here, so that it doesn't block the loop
+                # The pause is awaited here, so that it doesn't block the loop.
+                if _is_failure(error) and (pause := self.run._take_pause()):
                     await asyncio.sleep(pause)
                 self._conclude(error, loop.coroutines().is_closing())
                 raise
@@ -186,7 +188,7 @@ class Invocation:
             return
         if (ending := self.run._overruled) is not None and ending.outcome is Outcome.RAISED:
             raise RunLost(f"{self.run.id} is lost: {ending.error}") from error
-        raise Retry("it was interrupted or cancelled") from error  # no error for them
+        raise Retry("it was interrupted or cancelled") from error  # Hooks, spans and Sentry don't count `Retry` as an error.
 
     def _bound(self) -> Callable[[], Any]:
         definition = self.definition
@@ -195,16 +197,17 @@ class Invocation:
         assert self.call.task is not None
         try:
             args, kwargs = definition.codec().decode(self.call.task.arguments)
-        except UndecodablePayload as error:  # another process may have a version of the function that fits
+        except UndecodablePayload as error:  # Another process may have a version of the function that fits.
             self._undecodable = error
-            raise Retry(str(error)) from error  # no error for spans, hooks and Sentry
+            raise Retry(str(error)) from error  # Hooks, spans and Sentry don't count `Retry` as an error.
         return partial(definition.function, *args, **kwargs)
 
     def _succeeded(self, value: object) -> Ending:
         definition = self.definition
         try:
             return Ending(Outcome.SUCCEEDED, b"" if isinstance(definition, Job) else definition.codec().encode_result(value))
-        except BaseException as error:  # noqa: BLE001 - the result's own methods run here; the work is done, so a retry would repeat it
+        except BaseException as error:  # noqa: BLE001 - The result's own methods run here.
+            # The work is done, so a retry would repeat it.
             text = _storable(str(error) if isinstance(error, CoterieError) else describe(error))
             self._log.warning("%s has succeeded, but its result is not stored: %s", str(self.call), text)
             return Ending(Outcome.SUCCEEDED, error=text)
@@ -213,19 +216,19 @@ class Invocation:
         """Like `failed`, but report a dead child process to spans and Sentry."""
 
         def report() -> Ending:
-            self._scope = Scope(self.call, self.run, ())  # the hooks have run in the child
+            self._scope = Scope(self.call, self.run, ())  # The hooks have run in the child.
             with contextlib.suppress(Exception), self._scope.entered():
                 self._conclude(error)
                 raise error
-            return self.failed(error.with_traceback(None))  # these frames would only mislead
+            return self.failed(error.with_traceback(None))  # The traceback is dropped, because the worker's frames would only mislead.
 
         ending = contextvars.Context().run(report)
         task, options = self.call.task, self.call.options
         if task is not None and options is not None and not isinstance(self.definition, Job):
-            is_own = ending.outcome is Outcome.RAISED and self.run._overruled is None  # the runner reports a timeout itself
+            is_own = ending.outcome is Outcome.RAISED and self.run._overruled is None  # The runner reports a timeout itself.
             if is_own and task.failures >= options.retries:
                 self.definition._failed_outside(task, ending.error)
-        return ending._replace(data=b"")  # the function has raised nothing
+        return ending._replace(data=b"")  # The ending has no notes of an exception, because the function has raised nothing.
 
     def not_started(self, error: Exception) -> Ending:
         """Like `failed`, if this process could not call the function. That uses no retry."""
@@ -233,16 +236,17 @@ class Invocation:
             return self.failed(error)
         text = _storable(f"its function could not be called: {explain(error)}")
         self._log.warning("%s is handed back, because %s", str(self.call), text)
-        # An uncallable task can still expire. But format 6 skips its pause, so one without a deadline might circle for ever.
+        # An uncallable task can still expire. But format 6 skips its pause, so a task without a deadline might be retried forever.
         return Ending(Outcome.UNCALLABLE if self.call.task.expires else Outcome.POSTPONED, error=text, after=START_PAUSE)
 
     def failed(self, error: BaseException) -> Ending:
         """Log an error of the call, and return its ending. Never raises."""
-        with contextlib.suppress(BaseException):  # the methods of the error are application code too
+        with contextlib.suppress(BaseException):  # The methods of the error are application code too.
             if not self.run._conclude(_is_failure(error)):
                 assert self.run._overruled is not None
                 return self.run._overruled
-            context = self._scope.failed_in or contextvars.copy_context()  # so that the log has what the hooks have set
+            # In this context, the log record has the variables that the hooks have set.
+            context = self._scope.failed_in or contextvars.copy_context()
             return context.run(self._failed, error)._replace(data=context.run(self._notes, error))
         return Ending(Outcome.RAISED, error=f"{type(error).__name__}: (no text, because describing it raises an error)")
 
@@ -283,7 +287,7 @@ def _is_failure(error: BaseException) -> bool:
 
 
 def _ask(judge: Judge, forks_before: int, raised: bool, warned: bool) -> Ending | None:
-    if forks.count != forks_before:  # the function has forked, and the attempt belongs to the parent
+    if forks.count != forks_before:  # The function has forked, and the attempt belongs to the parent.
         return None
     return judge(Ending(Outcome.RAISED if raised else Outcome.SUCCEEDED, warned=warned))
 
@@ -303,7 +307,7 @@ def explain(error: BaseException, depth: int = 4) -> str:
     text = describe(error)
     if depth and (cause := error.__cause__) is not None:
         more = explain(cause, depth - 1)
-        if (more.partition(": ")[2] or more) not in text:  # many wrappers quote their cause
+        if (more.partition(": ")[2] or more) not in text:  # Many wrappers quote their cause.
             text += f" (caused by {more})"
     return text
 

@@ -10,7 +10,7 @@ from coterie.actors.runtime.arguments import items, plain, switch
 from coterie.actors.runtime.durations import seconds
 
 DEFAULT_QUEUE: Final = "default"
-MAX_QUEUE: Final = 200  # bytes of a name
+MAX_QUEUE: Final = 200  # The name of a queue has at most this many bytes.
 
 
 def queue_name(value: object) -> str:

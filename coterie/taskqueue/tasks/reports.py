@@ -12,20 +12,20 @@ from typing import Final
 
 from coterie.sdk.calls.core import UNCALLED, Ending, Runner
 from coterie.sdk.link import batching
-from coterie.state.commands import NOTHING, decode_result
-from coterie.state.earlier.format5 import Format, Format5
+from coterie.state.codec import decode_result
+from coterie.state.commands import NOTHING
 from coterie.state.tasks.commands import EndAttempt, NoteAttempt, Outcome
 from coterie.taskqueue.tasks.attempts import Attempt
 from coterie.taskqueue.tasks.intake import Intake
 from coterie.taskqueue.tasks.slots import RETRY_PAUSE
 
-GATHER: Final = 0.002  # seconds for which the report of an attempt waits for others that may end soon
-SHARE: Final = 0.02  # the same while short tasks stream in, and the reserve keeps the slots busy
-MAX_BACKOFF: Final = 600.0  # seconds
-BEGUN_AFTER: Final = 0.1  # seconds after which an attempt records that it has begun. Short ones save that command
-PROGRESS_PAUSE: Final = 0.5  # least seconds between two commands with the progress of one attempt
-TICK: Final = 0.02  # seconds between checks whether an event loop has called a function
-SHORTEST_COMMIT, LONGEST_COMMIT = 0.01, 0.1  # seconds: the bounds of the time that a commit is assumed to take
+GATHER: Final = 0.002  # The report of an attempt waits this many seconds for other attempts that may end soon.
+SHARE: Final = 0.02  # A report waits this many seconds instead while short tasks stream in, and the reserve keeps the slots busy.
+MAX_BACKOFF: Final = 600.0  # The back-off grows to at most this many seconds, unless the task's own `backoff` is longer.
+BEGUN_AFTER: Final = 0.1  # An attempt records that it has begun after this many seconds. Shorter attempts save that command.
+PROGRESS_PAUSE: Final = 0.5  # At least this many seconds pass between two commands with the progress of one attempt.
+TICK: Final = 0.02  # This many seconds pass between checks whether an event loop has called a function.
+SHORTEST_COMMIT, LONGEST_COMMIT = 0.01, 0.1  # A commit is assumed to take between these two numbers of seconds.
 
 
 class Reports:
@@ -35,16 +35,17 @@ class Reports:
         self._runner = runner
         self._intake = intake
         self._now = runner.now
-        self._wake = wake  # asks for a call of `resend` and `note` at a time
-        self._outbox = batching.Outbox(runner.holder_ports)  # apart from `Work`, which a node refuses if it can't apply the log
+        self._wake = wake  # This callback schedules a call of `resend` and `note` for a given time.
+        # Reports don't share an outbox with `Work`, which a node refuses if it can't apply the log.
+        self._outbox = batching.Outbox(runner.holder_ports)
         self._unsent: list[EndAttempt | NoteAttempt] = []
-        self._young: set[Attempt] = set()  # that began together and still run; short ones can share a report
+        self._young: set[Attempt] = set()  # These attempts began together and still run. If they are short, they can share a report.
         self._young_until = -math.inf
-        self._gather_until = math.inf  # until when the commands in the outbox may wait
-        self._shared = 0  # how many of them wait for `SHARE`
-        self.open: dict[tuple[str, int], Attempt] = {}  # by id and token, until the cluster knows their end
-        self.format: Format = Format5()
-        self.commit = SHORTEST_COMMIT  # the moving average of the seconds until the cluster answers
+        self._gather_until = math.inf  # The commands in the outbox may wait until this time.
+        self._shared = 0  # This many commands in the outbox wait for `SHARE`.
+        # This holds each attempt by its task's id and its token, until the cluster knows its end.
+        self.open: dict[tuple[str, int], Attempt] = {}
+        self.commit = SHORTEST_COMMIT  # This is the moving average of the seconds until the cluster answers.
         self.flush_at = math.inf
 
     def confirm(self, attempt: Attempt, then: Callable[[bool], object]) -> None:
@@ -71,13 +72,11 @@ class Reports:
             self._send_note(attempt)
 
     def _send_note(self, attempt: Attempt) -> None:
-        if not self.format.takes_notes:
-            return
         progress = attempt.progress
         attempt.progress = None
         attempt.noted = True
         if progress is not None:
-            attempt.progress_at = math.inf  # until the answer, so that no later report can overtake this one
+            attempt.progress_at = math.inf  # No progress is sent until the answer, so that no later report can overtake this one.
 
         def answered(sent: float, outcome: batching.Outcome) -> None:
             self._intake.answered(sent, self._now())
@@ -95,7 +94,7 @@ class Reports:
 
     def overdue(self, attempt: Attempt, ending: Ending) -> None:
         attempt.noted = True
-        outcome = ending.outcome  # it counts if this process dies before the function ends
+        outcome = ending.outcome  # This outcome counts if the process dies before the function ends.
         excuse = "" if outcome is Outcome.RAISED else outcome.cause or outcome.ending
         self._send(NoteAttempt(attempt.task.id, attempt.token, "overdue", self._runner.milliseconds(), text=excuse))
 
@@ -119,18 +118,18 @@ class Reports:
         time = self._runner.milliseconds()
         due = time + int(self._pause(attempt, ending) * 1000)
         command = EndAttempt(task.id, attempt.token, ending.outcome.ending, ending.data, ending.error, due, time, ending.outcome.cause)
-        self._send(self.format.end_attempt(command, task))
+        self._send(command)
 
     def _pause(self, attempt: Attempt, ending: Ending) -> float:
         if ending.after is not None or ending.outcome.ending not in ("raised", "postponed"):
             return ending.after or 0.0
         backoff = attempt.options.backoff
         longest: float = min(backoff * 2 ** min(attempt.task.failures, 32), max(MAX_BACKOFF, backoff))
-        return longest * (1 + self._runner.ports.random()) / 2  # so that tasks that failed together don't return together
+        return longest * (1 + self._runner.ports.random()) / 2  # The jitter keeps tasks that failed together from returning together.
 
     def _send(self, command: EndAttempt | NoteAttempt) -> None:
         """Send a command until the cluster has it, or the attempt's end."""
-        if (command.id, command.token) in self.open and (isinstance(command, EndAttempt) or self.format.takes_notes):
+        if (command.id, command.token) in self.open:
             self._intake.sent()
             self._outbox.add(command, partial(self._answered, command, self._now()))
 
@@ -156,5 +155,5 @@ class Reports:
             return
         self.flush_at = self._outbox.flush_when_idle()
         self._shared = 0
-        if self.flush_at == math.inf:  # the outbox is empty
+        if self.flush_at == math.inf:  # The outbox is empty.
             self._gather_until = math.inf

@@ -14,7 +14,6 @@ from typing import Final, cast
 from coterie.actors.runtime import presence
 from coterie.sdk.calls.core import STOPPED, UNSTARTED, Ending, Execution, LocalPhase, Runner, TaskOptions
 from coterie.sdk.holder import HolderLease
-from coterie.state.earlier.format5 import Format, Format5
 from coterie.state.messages import TaskChanges
 from coterie.state.ownership import node_of
 from coterie.state.tasks.commands import Outcome, Progress, TaskRecord, decode_tasks
@@ -23,8 +22,9 @@ from coterie.taskqueue.tasks.reports import Reports
 from coterie.taskqueue.tasks.slots import Slots
 from coterie.transport.logs import Log
 
-RESERVE_PATIENCE: Final = 10  # commits for which a reserved task waits here for a slot
-SLOT_PATIENCE: Final = 0.2  # seconds for which another task does. Without it, the task would circle until the cluster knows the slots
+RESERVE_PATIENCE: Final = 10  # A reserved task waits here for a slot for the duration of this many commits.
+# Any other task waits this many seconds for a slot. Without the wait, it would keep coming back until the cluster knows the slots.
+SLOT_PATIENCE: Final = 0.2
 
 
 class TaskRuns:
@@ -38,12 +38,11 @@ class TaskRuns:
         self._now = runner.now
         self._process = process
         self._reports = Reports(runner, self.slots.intake, self._wake)
-        self._queued: dict[Attempt, None] = {}  # oldest first
+        self._queued: dict[Attempt, None] = {}  # The oldest attempt comes first.
         self._running: dict[Attempt, None] = {}
-        self._expired: deque[str] = deque(maxlen=1024)  # ids of the tasks that were handed back as expired
-        self._newest = 0  # the highest token in the messages so far
-        self._freed = False  # whether a slot may have become free
-        self._warned_of_progress = False
+        self._expired: deque[str] = deque(maxlen=1024)  # These are the ids of the tasks that were handed back as expired.
+        self._newest = 0  # This is the highest token in the messages so far.
+        self._freed = False  # This is true if a slot may have become free.
         self._check_at = math.inf
 
     def add(self, options: TaskOptions) -> None:
@@ -59,10 +58,7 @@ class TaskRuns:
 
     def changed(self, message: TaskChanges) -> None:
         """Process the tasks that this process has got or lost."""
-        if message.upgraded == isinstance(self.slots.format, Format5):
-            self._reports.format = Format() if message.upgraded else Format5()
-            self.slots.set_format(self._reports.format)
-        names = self.slots.registrations  # an adapter, such as that for Celery, may take other names on the same link
+        names = self.slots.registrations  # An adapter, such as that for Celery, may take other names on the same link.
         tasks = {(task.id, task.run.token): task for task in decode_tasks(message.tasks) if task.run and task.name in names}
         if message.lost or message.snapshot:
             self._check_losses(message, tasks)
@@ -78,26 +74,30 @@ class TaskRuns:
         registration = self.slots.registrations[task.name]
         attempt = Attempt(self, task, registration.options)
         self._reports.open[task.id, attempt.token] = attempt
-        if self.runner.leaving:  # the state still has an earlier registration, so the task would come back for ever
+        if self.runner.leaving:  # The state still has an earlier registration, so the task would keep coming back.
             registration.recalled = True
             self.slots.send_again(registration)
         if self.runner.leaving or attempt.assignment.cancelled:
             self.runner.finish(attempt, UNSTARTED)
             return
-        if task.expires and task.attempt == 1 and task.id not in self._expired:  # if the leader sends it again, our clock is wrong
+        # If the leader sends an expired task again, the clock of this process is wrong.
+        if task.expires and task.attempt == 1 and task.id not in self._expired:
             attempt.expires = task.expires
         attempt.lease = HolderLease(attempt.ttl, -math.inf)
         held = registration.item
-        if attempt.assignment.timeout:  # it must ask the node for its lease, because the node times it from that question
+        # An attempt with a timeout must ask the node for its lease, because the node times the attempt from that question.
+        if attempt.assignment.timeout:
             attempt.limit = self._now() + attempt.assignment.timeout
             self._wake(attempt.limit)
         elif held is not None and held.token <= attempt.token and held.ttl == attempt.ttl and not maybe_ended:
-            attempt.lease.extend(held.lease.until)  # it lasts at least as long as the registration that it followed
+            # The attempt's lease lasts at least as long as the lease of the registration that preceded it.
+            attempt.lease.extend(held.lease.until)
         self.runner.take(attempt)
 
     def begin(self, execution: Execution) -> None:
         attempt = cast(Attempt, execution)
-        if attempt.assignment.confirm and not attempt.noted:  # the log must have the start first, to count a death or refuse a late task
+        # The log must record the start first, so that the cluster can count a death or refuse a late task.
+        if attempt.assignment.confirm and not attempt.noted:
             self._reports.confirm(attempt, partial(self._confirmed, attempt))
         elif not (self._queued and attempt.assignment.reserved) and self.slots.admits(attempt, self.slots.free(attempt)):
             self._start(attempt)
@@ -124,7 +124,7 @@ class TaskRuns:
 
     def _start_queued(self) -> None:
         self._freed = False
-        full = set()  # names, so that a long reserve costs one check
+        full = set()  # This set holds the names without a free slot, so that a long reserve costs only one check.
         for attempt in tuple(self._queued):
             if attempt.task.name in full:
                 continue
@@ -143,7 +143,7 @@ class TaskRuns:
     # -- 3. Its function runs: RUNNING ------------------------------------------------------------------------------------------
 
     def _start(self, attempt: Attempt) -> None:
-        may_call = not attempt.has_expired if attempt.options.on_loop else attempt.enter()  # an event loop enters it later
+        may_call = not attempt.has_expired if attempt.options.on_loop else attempt.enter()  # An event loop calls `enter` later.
         if not may_call:
             self._expired.append(attempt.task.id)
             self.runner.finish(attempt, Ending(Outcome.EXPIRED))
@@ -158,9 +158,6 @@ class TaskRuns:
         """Store what a function reports. Of frequent reports, only the latest is sent."""
         attempt.progress = progress
         self._wake(attempt.progress_at)
-        if not (self._reports.format.takes_notes or self._warned_of_progress):
-            self._warned_of_progress = True
-            self.log.warning("the progress of tasks is not stored while a node runs version 0.2.0; upgrade all nodes")
 
     def waits(self, attempt: Attempt, name: str) -> None:
         """Note that a function waits for a task of this name, until `resumes`."""
@@ -195,7 +192,7 @@ class TaskRuns:
         for attempt in [each for key, each in self._reports.open.items() if key not in assigned]:
             if ("task", attempt.task.id) in lost and not attempt.reported:
                 self.runner.holder.lose(attempt, "its lease has ended")
-                self.slots.keep(attempt)  # also if it was OVERDUE, and so lost before
+                self.slots.keep(attempt)  # This call also covers an OVERDUE attempt, which was already lost before.
             elif message.snapshot:
                 self.runner.holder.verify(attempt)
         if message.snapshot:
@@ -204,7 +201,7 @@ class TaskRuns:
     def lost(self, execution: Execution) -> None:
         attempt = cast(Attempt, execution)
         if not self._withdraw(attempt) and attempt.phase is not LocalPhase.OVERDUE:
-            attempt.judge(STOPPED)  # now, so that a later timeout is no failure
+            attempt.judge(STOPPED)  # The verdict is settled now, so that a later timeout is not a failure.
             self.slots.keep(attempt)
 
     def _time_out(self, attempt: Attempt) -> None:
@@ -214,10 +211,10 @@ class TaskRuns:
         if ending is not None and not (attempt.task.key or attempt.options.process or self.runner.leaving):
             self.runner.give_up(attempt, ending)
             return
-        # The next task of its key must not run beside it, and a child or a stopping process is about to end. So the attempt stays.
+        # The attempt stays, because the next task of its key must not run beside it, or because its child or process is about to end.
         attempt.phase = LocalPhase.OVERDUE
-        self._reports.overdue(attempt, ending or STOPPED)  # otherwise the node would take this process for frozen
-        if ending is not None:  # otherwise the function has ended in time, and only its hooks still run
+        self._reports.overdue(attempt, ending or STOPPED)  # Without this report, the node would consider this process frozen.
+        if ending is not None:  # Without an ending, the function has ended in time, and only its hooks still run.
             self.log.warning("%s is asked to stop, and ends when its function does: %s", str(attempt.call), attempt.timeout_error)
             self.runner.holder.lose(attempt, attempt.timeout_error)
 
@@ -235,7 +232,8 @@ class TaskRuns:
         if ending.outcome is Outcome.THAWED:
             text = "%s is interrupted, because its process was frozen with several functions: %s"
             self.log.warning(text, str(attempt.call), ending.error)
-        elif ending.outcome is Outcome.RAISED and attempt.judge(ending) is not None:  # a timeout; a function's thread logs its failures
+        # This failure is a timeout. The function's thread logs all other failures itself.
+        elif ending.outcome is Outcome.RAISED and attempt.judge(ending) is not None:
             self.log.error("%s failed: %s", str(attempt.call), ending.error)
             if attempt.task.failures >= attempt.options.retries:
                 attempt.on_last_timeout(ending.error)
@@ -276,11 +274,12 @@ class TaskRuns:
     def flush(self) -> None:
         if self._freed:
             self._start_queued()
-        self.slots.flush()  # first, so that no task goes to a slot that an abandoned function still uses
+        self.slots.flush()  # The slots are sent first, so that no task goes to a slot that an abandoned function still uses.
         self._reports.flush(bool(self._queued))
 
     def leave(self) -> None:
         self.slots.stirred = True
-        presence.note_begun(self._process, *presence.STOP)  # without a quorum, the log learns nothing before this process ends
+        # The stop is noted locally, because without a quorum the log learns nothing before this process ends.
+        presence.note_begun(self._process, *presence.STOP)
         for attempt in tuple(self._queued):
             self.runner.finish(attempt, UNSTARTED)

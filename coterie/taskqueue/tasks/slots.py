@@ -18,21 +18,21 @@ from coterie.actors.errors import describe
 from coterie.sdk.calls.core import Runner, TaskOptions
 from coterie.sdk.holder import Item
 from coterie.sdk.link.batching import Outbox, Outcome
-from coterie.state.commands import Granted, decode_result
-from coterie.state.earlier.format5 import Format, Format5
+from coterie.state.codec import decode_result
+from coterie.state.commands import Granted
 from coterie.state.ownership import Owned
 from coterie.state.tasks.commands import CHILDREN, HOOK_PREFIX, LEAVING, THREADS, Work
 from coterie.taskqueue.tasks.attempts import Attempt
 from coterie.taskqueue.tasks.intake import USUAL_STEP, Intake
 from coterie.transport.logs import Log
 
-RETRY_PAUSE: Final = 0.2  # seconds before a command is sent again
-LOOK_AGAIN: Final = 1.0  # seconds between checks whether a function that waits wants further tasks
-LASTING: Final = 0.1  # seconds after which a running attempt no longer counts against the step of the `Intake`
-RESERVE: Final = 3  # commits: a process takes as many tasks of a short function in reserve as it finishes in this time
-MAX_AHEAD: Final = 128  # tasks of one name in that reserve
-SAMPLE: Final = 16  # attempts after which the reserve is set again
-SAMPLE_TIME: Final = 1.0  # seconds within which they must end. A function that runs less often needs no reserve
+RETRY_PAUSE: Final = 0.2  # A command is sent again after this many seconds.
+LOOK_AGAIN: Final = 1.0  # This many seconds pass between checks whether a waiting function wants further tasks.
+LASTING: Final = 0.1  # After running for this many seconds, an attempt stops counting against the step of the `Intake`.
+RESERVE: Final = 3  # A process reserves as many tasks of a short function as it finishes during this many commits.
+MAX_AHEAD: Final = 128  # The reserve holds at most this many tasks of one name.
+SAMPLE: Final = 16  # The size of the reserve is computed again after this many attempts.
+SAMPLE_TIME: Final = 1.0  # The `SAMPLE` attempts must end within this many seconds. A function that runs less often needs no reserve.
 
 
 @attrs.define(eq=False)
@@ -41,19 +41,20 @@ class Registration:
 
     options: TaskOptions
     running: set[Attempt] = attrs.field(factory=set)
-    waited_for: set[str] = attrs.field(factory=set)  # the names of the tasks for which its function has ever waited
-    recursive: bool = False  # whether those lead back to this name
-    ahead: int = 0  # see `Work`. It follows from the `durations` of the attempts since `sampled_at`
+    waited_for: set[str] = attrs.field(factory=set)  # These are the names of all tasks for which the function has ever waited.
+    recursive: bool = False  # This is true if the waits in `waited_for` lead back to this name.
+    ahead: int = 0  # This is the size of the reserve (see `Work`). It follows from the `durations` of the attempts since `sampled_at`.
     durations: list[float] = attrs.field(factory=list)
     sampled_at: float = -math.inf
-    most: int = USUAL_STEP  # slots that the speed of the node allows
-    item: Item | None = None  # its lease. None while the process is not registered
-    known: Work | None = None  # what the cluster has confirmed, without the time and the slots of the pool. None: send it again
-    version: int = 0  # rises when the cluster may have lost what was sent before
+    most: int = USUAL_STEP  # The speed of the node allows this many slots.
+    item: Item | None = None  # This item holds the registration's lease. It is None while the process is not registered.
+    # The cluster has confirmed this `Work`, stored without the time and the slots of the pool. With None, it must be sent again.
+    known: Work | None = None
+    version: int = 0  # The version rises when the cluster may have lost what was sent before.
     sending: bool = False
     retry_at: float = -math.inf
     warned: bool = False
-    recalled: bool = False  # a task has arrived although this process stops, so the state may have an earlier registration
+    recalled: bool = False  # This is true if a task has arrived although this process stops, so the state may have an earlier registration.
 
     def took(self, seconds: float, commit: float, now: float) -> bool:
         """Note the duration of an attempt. Returns whether the reserve has changed.
@@ -71,7 +72,7 @@ class Registration:
         self.sampled_at = now
         fits = min(MAX_AHEAD, int(self.options.concurrency * RESERVE * commit / mean)) if mean < commit else 0
         if self.options.limit or self.options.timeout or self.ahead / 3 <= fits < 2 * self.ahead or fits == self.ahead:
-            return False  # each change costs a command
+            return False  # A small change is not worth the command that it costs.
         self.ahead = fits
         return True
 
@@ -84,18 +85,18 @@ class Slots:
         self._process = process
         self._runner = runner
         self._log = log
-        # An old cluster refuses a whole request if it registers a hook, so those stay apart.
+        # An old cluster refuses a whole request that registers a hook, so registrations with hooks have their own outbox.
         self._outboxes = {False: Outbox(runner.holder_ports), True: Outbox(runner.holder_ports)}
-        self._sizes: dict[str, int] = {CHILDREN: 0}  # of the pools
+        self._sizes: dict[str, int] = {CHILDREN: 0}  # This maps each pool to its number of slots.
         self._known_sizes: dict[str, int] = {}
-        self._running: defaultdict[str, set[Attempt]] = defaultdict(set)  # by pool
-        self._waiting: set[Attempt] = set()  # those in shared threads that wait for a task
-        self._kept: dict[Attempt, int] = {}  # {attempt: since when} of those whose slot the state takes for free
-        self._step = USUAL_STEP  # of the intake, at the latest `flush`
+        self._running: defaultdict[str, set[Attempt]] = defaultdict(set)  # The key is the name of the pool.
+        self._waiting: set[Attempt] = set()  # These attempts run in shared threads, and wait for another task.
+        # These attempts still use a slot that the state considers free. Each maps to the time since when that is so.
+        self._kept: dict[Attempt, int] = {}
+        self._step = USUAL_STEP  # This was the step of the intake at the latest `flush`.
         self.intake = Intake()
         self.registrations: dict[str, Registration] = {}
-        self.format: Format = Format5()
-        self.stirred = False  # whether a registration may have to change
+        self.stirred = False  # This is true if a registration may have to change.
         self.wake_at = math.inf
 
     @property
@@ -110,11 +111,6 @@ class Slots:
     def set_pool(self, pool: str, slots: int) -> None:
         self._sizes[pool] = slots
         self.stirred = True
-
-    def set_format(self, new: Format) -> None:
-        self.format = new
-        for registration in self.registrations.values():
-            self.send_again(registration)
 
     def send_again(self, registration: Registration) -> None:
         registration.known = None
@@ -131,7 +127,7 @@ class Slots:
     def admits(self, attempt: Attempt, free: int) -> bool:
         """Return whether an attempt may take one of its `free` slots."""
         task = attempt.task
-        for other in self._kept:  # it keeps its key, and its retries never take the last slot beside it
+        for other in self._kept:  # A kept attempt still blocks its key, and its retries never take the last slot beside it.
             if (task.key and other.task.key == task.key) or (other.task.id == task.id and free < 2):
                 return False
         return free > 0
@@ -141,12 +137,13 @@ class Slots:
         pool = attempt.options.pool
         lent = 0 if attempt.assignment.reserved else self._lent(registration)
         free = attempt.options.concurrency + lent - len(registration.running)
-        if pool not in self._sizes or (pool == THREADS and not self.format.shares_threads):
+        if pool not in self._sizes:
             return free
         return min(free, self._pool_size(pool) - len(self._running[pool]))
 
     def _lent(self, registration: Registration) -> int:
-        # With the default of four, the fifth level of a recursion would wait for ever. A `concurrency` of its own has no exception.
+        # A recursive task lends its slots, or the fifth level would wait forever with the default of four.
+        # A task with its own `concurrency` lends none.
         return len(registration.running & self._waiting) if registration.recursive else 0
 
     def _awaited(self, registration: Registration) -> tuple[str, ...]:
@@ -161,7 +158,7 @@ class Slots:
         return tuple(task_id for each in lenders for task_id in reversed(tuple(each.wanted)))
 
     def _pool_size(self, pool: str) -> int:
-        return self._sizes[pool] + (len(self._waiting) if pool == THREADS else 0)  # the pool of children grows by itself
+        return self._sizes[pool] + (len(self._waiting) if pool == THREADS else 0)  # The pool of children grows by itself.
 
     def occupy(self, attempt: Attempt) -> None:
         self.registrations[attempt.task.name].running.add(attempt)
@@ -179,7 +176,7 @@ class Slots:
         registration = self.registrations[attempt.task.name]
         registration.running.remove(attempt)
         self._running[attempt.options.pool].remove(attempt)
-        if attempt.waits:  # it has polled, and not seen the end
+        if attempt.waits:  # The function has polled a task, and has not seen that task end.
             self.note_waits(attempt)
         if self._kept.pop(attempt, None) is not None or registration.took(now - attempt.since, commit, now):
             self.stirred = True
@@ -256,7 +253,7 @@ class Slots:
             registration.most = concurrency
             return
         most = step + sum(now >= each.since + LASTING for each in registration.running)
-        if most >= concurrency or abs(most - registration.most) > step // 2:  # each change costs a command
+        if most >= concurrency or abs(most - registration.most) > step // 2:  # A small change is not worth the command that it costs.
             registration.most = most
         if registration.running or step < USUAL_STEP:
             self.wake_at = min(self.wake_at, now + (LASTING if registration.running else LOOK_AGAIN))
@@ -270,9 +267,9 @@ class Slots:
         lent = self._lent(registration)
         slots = max(0, min(options.concurrency, registration.most) + lent - len(overdue))
         children = self._pool_slots(CHILDREN)
-        if options.process and registration.ahead:  # the state reserves tasks only when the slots of their name are busy
+        if options.process and registration.ahead:  # The state reserves tasks only when the slots of their name are busy.
             slots = min(slots, children)
-        may_reserve = not registration.recursive and registration.most >= options.concurrency  # a reserve would take the lent slots
+        may_reserve = not registration.recursive and registration.most >= options.concurrency  # A reserve would take the lent slots.
         work = Work(
             options.name,
             self._node,
@@ -292,7 +289,7 @@ class Slots:
             lent=lent,
             awaited=self._awaited(registration) if registration.recursive else (),
         )
-        return work._replace(slots=LEAVING, overdue=(), ahead=0, awaited=()) if self._runner.leaving else self.format.work(work, children)
+        return work._replace(slots=LEAVING, overdue=(), ahead=0, awaited=()) if self._runner.leaving else work
 
     def _send(self, registration: Registration, work: Work, pool_slots: int) -> None:
         registration.sending = True

@@ -15,7 +15,6 @@ from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, ParamSpec, Protocol, Self, TypeAlias, TypeVar, cast, overload
 from uuid import UUID
 
-from coterie import moved
 from coterie.actors.errors import InvalidRequest, Retry
 from coterie.actors.host_process import frozen_time
 from coterie.actors.host_process.contexts import Assignment
@@ -32,8 +31,7 @@ from coterie.sdk.calls.signatures import body_runs, fingerprint, name_of, signat
 from coterie.sdk.holder import Flag, Item
 from coterie.sdk.link import Link
 from coterie.sdk.link.batching import Batcher, Combiner
-from coterie.state import commands, standing
-from coterie.state.earlier.format5 import needs_upgrade
+from coterie.state import checks, work_origin
 from coterie.state.messages import random_id
 from coterie.state.ownership import Owned
 from coterie.state.tasks.commands import HOOK_PREFIX, MAX_HOOKS, MAX_PRIORITY, MAX_SHORT, Enqueue, TaskRecord, Work
@@ -41,16 +39,16 @@ from coterie.taskqueue.tasks import deferred, duplicates, eager_mode, task_spans
 from coterie.taskqueue.tasks.deferred import Deferred, adefer, defer, refusal
 from coterie.taskqueue.tasks.options import DEFAULT_QUEUE, option_values
 from coterie.taskqueue.tasks.task_codec import TaskCodec
-from coterie.taskqueue.tasks.task_results import TaskResult, explain_old_node
+from coterie.taskqueue.tasks.task_results import TaskResult
 
 P = ParamSpec("P")
-R = TypeVar("R")  # what a plain call returns
-T = TypeVar("T")  # the result of the task: for an `async` function, what awaiting it gives
+R = TypeVar("R")  # `R` is the type that a plain call returns.
+T = TypeVar("T")  # `T` is the type of the task's result. For an `async` function, that is the type of the awaited value.
 
 Duration = str | float | timedelta
 
 _OF_FUNCTIONS: Final = frozenset({"__code__", "__defaults__", "__kwdefaults__", "__globals__", "__annotations__"})
-HOOK_RETRIES: Final = 15  # of an `on_task_failed` hook; with the usual back-off, they take about an hour
+HOOK_RETRIES: Final = 15  # An `on_task_failed` hook gets this many retries. With the usual back-off, they take about an hour.
 _NO_HOOKS: Final = Hooks()
 
 
@@ -63,16 +61,16 @@ class _Using(NamedTuple):
     run_after: float = 0.0
     priority: int = 0
     timeout: float = 0.0
-    expires: float = 0.0  # after `enqueue`. 0: never
-    expires_at: float = 0.0  # the same as a moment
-    label: str = ""  # see `Enqueue`
-    first: tuple[None, ...] = ()  # the arguments that precede the caller's. See `_Method`
+    expires: float = 0.0  # The task expires this many seconds after `enqueue`. With 0, it never does.
+    expires_at: float = 0.0  # The task expires at this time, in seconds since the epoch.
+    label: str = ""  # `Enqueue` documents this field.
+    first: tuple[None, ...] = ()  # These arguments precede the caller's arguments. See `_Method`.
 
 
 def options_of(name: str, **given: object) -> TaskOptions:
     """Check the arguments of the decorator. Raises InvalidRequest."""
     options = TaskOptions(plain(name), **option_values(name, given))
-    commands.check(Work(options.name, "node", "process", options.concurrency, options.ttl))
+    checks.check(Work(options.name, "node", "process", options.concurrency, options.ttl))
     return options
 
 
@@ -102,16 +100,16 @@ class Task(Generic[P, R, T]):
         shared = options.shared and (options.process or not any(map(inspect.iscoroutinefunction, wrappers.layers(function))))
         self.options = options._replace(shared=shared, function=fingerprint(function)[:MAX_SHORT])
         self.defined, self.function, self.name = function, body_runs(function), options.name
-        self._given = options  # without what this class and the hooks add
+        self._given = options  # These are the options without the additions of this class and the hooks.
         self.hooks: Hooks | None = None
         self._node, self._on_commit = node, on_commit
         self.codec = functools.cache(lambda: TaskCodec(options.name, function, names))
-        self._origin = self  # the task that the decorator has returned
+        self._origin = self  # Copies made by `using` keep this reference to the task that the decorator returned.
         self._using = _Using()
-        self._queue = "" if options.queue == DEFAULT_QUEUE or options.name.startswith("django:") else options.queue  # see `Enqueue`
-        # By `needs_upgrade`, since a cluster with old nodes refuses such a command together with the rest of its request.
-        self._combiners = {False: Combiner(node), True: Combiner(node)}
-        self._batchers = {False: Batcher(node), True: Batcher(node)}
+        # `Enqueue` documents this value of the queue.
+        self._queue = "" if options.queue == DEFAULT_QUEUE or options.name.startswith("django:") else options.queue
+        self._combiner = Combiner(node)
+        self._batcher = Batcher(node)
 
     def __str__(self) -> str:
         return f"the task {name_of(self.defined)}"
@@ -119,7 +117,7 @@ class Task(Generic[P, R, T]):
     def __repr__(self) -> str:
         return f"Task({self.name!r})"
 
-    if not TYPE_CHECKING:  # a misspelt attribute stays an error for type checkers
+    if not TYPE_CHECKING:  # Type checkers don't see `__getattr__`, so a misspelt attribute stays an error for them.
 
         def __getattr__(self, name):
             """Show the function's attributes, as `inspect` and other decorators expect."""
@@ -135,7 +133,7 @@ class Task(Generic[P, R, T]):
             setattr(owner, name, _Method(self))
 
     def __copy__(self) -> Self:
-        return self  # as for a function
+        return self  # Copying a task returns the task itself, as copying a function does.
 
     def __deepcopy__(self, memo: object) -> Self:
         return self
@@ -189,7 +187,7 @@ class Task(Generic[P, R, T]):
     def using(
         self,
         *,
-        id: str | int | UUID | None = None,  # noqa: A002 - the name that `django.tasks` uses
+        id: str | int | UUID | None = None,  # noqa: A002 - `django.tasks` uses this name.
         key: str | int | UUID | None = None,
         delay: Duration | None = None,
         run_after: datetime | None = None,
@@ -269,22 +267,21 @@ class Task(Generic[P, R, T]):
                 return self.get_result(command.id)
             if (held := self._deferred(command)) is not None:
                 return held
-            with explain_old_node(self._node):
-                outcome = self._combiners[needs_upgrade(command)].apply(command)
-                if outcome == duplicates.UNCHANGED:
-                    deferred.run(self._reporting_duplicate(command))
-                return self._enqueued(command, outcome)
+            outcome = self._combiner.apply(command)
+            if outcome == duplicates.UNCHANGED:
+                deferred.run(self._reporting_duplicate(command))
+            return self._enqueued(command, outcome)
 
     async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> TaskResult[T]:
         """Let the cluster run the function, from asyncio. See `enqueue`."""
         warn_of_bypass("a task's own enqueue", "self.node.enqueue(task, …)")
-        with self._command(args, kwargs) as command, explain_old_node(self._node):
+        with self._command(args, kwargs) as command:
             if (eager := self._eager()) is not None:
                 await eager.arun(self, command)
                 return self.get_result(command.id)
             if (held := await adefer(lambda: self._deferred(command), self._on_commit)) is not None:
                 return held
-            outcome = await self._batchers[needs_upgrade(command)].apply(command, None)
+            outcome = await self._batcher.apply(command, None)
             if outcome == duplicates.UNCHANGED:
                 await deferred.arun(self._reporting_duplicate(command))
             return self._enqueued(command, outcome)
@@ -313,7 +310,7 @@ class Task(Generic[P, R, T]):
         now, using = int(time.time() * 1000), self._using
         due = max(now + math.ceil(using.delay * 1000), math.ceil(using.run_after * 1000))
         expires = now + math.ceil(using.expires * 1000) if using.expires else math.ceil(using.expires_at * 1000)
-        later = using.label, headers, using.priority, expires, using.timeout, self._queue, standing.of_caller()
+        later = using.label, headers, using.priority, expires, using.timeout, self._queue, work_origin.of_caller()
         return Enqueue(task_id, self.name, arguments, using.key, due, now, trace, *later)
 
     def _command(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> contextlib.AbstractContextManager[Enqueue]:
@@ -345,7 +342,7 @@ class Task(Generic[P, R, T]):
         return self.get_result(command.id)
 
 
-AnyTask: TypeAlias = Task[..., Any, Any]  # whatever its parameters and its result are
+AnyTask: TypeAlias = Task[..., Any, Any]  # This alias matches a task with any parameters and any result.
 
 
 class _Method:
@@ -362,11 +359,6 @@ def _at(module: str, path: str, using: _Using | None = None) -> object:
     """Return the object with a dotted path in a module. This unpickles a `Task`."""
     found: Any = functools.reduce(getattr, path.split("."), importlib.import_module(module))
     return found if using is None else found._with(using)
-
-
-# During a rolling upgrade, an earlier version may load the pickle of a task.
-moved.pickled_as_in_0_6(_at)
-moved.pickled_as_in_0_6(_Using)
 
 
 def failure_task(hook: Callable[..., object], node: Callable[[], Link], tasks: Mapping[str, AnyTask], hooks: Hooks) -> AnyTask:

@@ -1,7 +1,7 @@
 """Encodes a task's call and result by the annotations of its function.
 
 The worker makes exactly the call that the caller made. `docs/internals/formats.md` describes the two forms of the arguments.
-The named form is that of version 0.2.0. Workers of that version refuse the exact form, so it serves only calls that need it.
+The named form is shorter, so the exact form serves only calls that need it.
 """
 
 from __future__ import annotations
@@ -31,14 +31,15 @@ from coterie.transport.interruptions import ignoring_errors
 from coterie.transport.logs import Log
 
 LOG: Final = Log("coterie.payloads")
-EXACT: Final = "a call of coterie 0.3.0"  # the only key of the exact form; a worker of 0.2.0 quotes it in its error
-PLAIN: Final = ""  # in place of a parameter: the value is plain JSON, whatever the annotations say
-RAW: Final = "<bytes>"  # the same for bytes
-PLAIN_RESULT: Final = b" "  # precedes a result that is plain JSON in spite of its annotation
-MEMBER: Final = "|"  # between a parameter and the class of one member of its union; in a result, before and after that class
+EXACT: Final = "a call of coterie 0.3.0"  # This is the only key of the exact form. Stored tasks have it.
+PLAIN: Final = ""  # This marker replaces a parameter's name if the value is plain JSON, whatever the annotations say.
+RAW: Final = "<bytes>"  # This marker replaces a parameter's name if the value is raw bytes.
+PLAIN_RESULT: Final = b" "  # This byte precedes a result that is plain JSON in spite of its annotation.
+MEMBER: Final = "|"  # This character separates a parameter from the class of one member of its union. In a result, it encloses that class.
 
 _POSITIONAL: Final = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
-_PACKING: Final[dict[object, type]] = {Parameter.VAR_POSITIONAL: list, Parameter.VAR_KEYWORD: tuple}  # as `decode` unpacks them
+# `*args` and `**kwargs` are packed into the types that `decode` unpacks.
+_PACKING: Final[dict[object, type]] = {Parameter.VAR_POSITIONAL: list, Parameter.VAR_KEYWORD: tuple}
 
 Call = tuple[tuple[object, ...], dict[str, object]]
 
@@ -46,14 +47,15 @@ Call = tuple[tuple[object, ...], dict[str, object]]
 class _Codec(NamedTuple):
     encode: Callable[[object], bytes]
     decode: Callable[[bytes], object]
-    unknown_fields: Callable[[bytes, object], Iterable[str]] | None = None  # names what a decoded value has lost of its data
+    # This function names the fields of the data that a decoded value has lost.
+    unknown_fields: Callable[[bytes, object], Iterable[str]] | None = None
 
 
 class _Value(NamedTuple):
     """An argument of the exact form."""
 
     keyword: str | None
-    parameter: str  # whose annotation decodes `data`, or `PLAIN` or `RAW`
+    parameter: str  # The annotation of this parameter decodes `data`. The value may also be `PLAIN` or `RAW`.
     data: bytes
 
 
@@ -111,7 +113,8 @@ class TaskCodec:
         self._counts = {count for count in range(len(self._positional) + 1) if _accepts(self._signature, count)}
         self._wrapped = bool(wrappers.wrappers(function))
         self._own = signature_of(function, own=True) if type(function) is FunctionType else None
-        self._trusted = functools.cache(lambda: wrappers.passing(function) == "same")  # whether the parameters say what a caller passes
+        # This returns whether the function's parameters describe what a caller passes.
+        self._trusted = functools.cache(lambda: wrappers.passing(function) == "same")
         self._codecs = {PLAIN: _codec(Parameter.empty), RAW: _codec(bytes)}
 
     def _typed(self, annotation: object, parameter: str) -> _Codec:
@@ -183,7 +186,7 @@ class TaskCodec:
 
     def _named(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> bytes | None:
         """Return the named form, or None if it can't express the call."""
-        if not kwargs and len(args) in self._counts:  # `bind` takes longer than all the rest
+        if not kwargs and len(args) in self._counts:  # This shortcut avoids `bind`, which takes longer than all the rest.
             given: Mapping[str, object] = dict(zip(self._positional, args, strict=False))
         else:
             given = self._signature.bind(*args, **kwargs).arguments
@@ -193,27 +196,29 @@ class TaskCodec:
             try:
                 encoded[name] = _each(packing, self._codec(name).encode, value)
             except InvalidRequest:
-                if value is None and self._parameters[name].default is None:  # as in `copy_to: str = None`; the worker passes it again
+                # With `copy_to: str = None`, None doesn't fit the annotation. It is left out, and the worker passes it again.
+                if value is None and self._parameters[name].default is None:
                     continue
                 raise
             # With a wrapper that supplies the first argument, this may be the annotation of another value.
             if self._wrapped and not self._trusted() and not _same(_each(packing, self._codec(name).decode, encoded[name]), value):
                 converts = True
-        if not self._wrapped:  # only a wrapper can tell `f(1)` from `f(n=1)`
+        if not self._wrapped:  # Only a wrapper can tell `f(1)` from `f(n=1)`.
             return pack(encoded)
         try:
             self._check_wrapper(args, kwargs)
-        except TypeError:  # version 0.2.0 passed keywords by position, so a wrapper could do without `**kwargs`
+        except TypeError:  # The worker then passes keywords by position, so a wrapper can do without `**kwargs`.
             self._check_wrapper(*self._by_name(dict(given)))
             return pack(encoded)
         if not given:
             return pack(encoded)
         if not encoded:
             return None
-        # A worker of 0.2.0 keeps the last value of a repeated key, so it ignores this one.
+        # The form comes first, under a repeated key. So a reader that builds a dict sees only the arguments.
         form = next(iter(encoded)), (EXACT, self._values(args, kwargs)) if converts else (len(args), list(kwargs))
         data = bytes(msgpack.Packer().pack_map_pairs([form, *encoded.items()]))
-        return None if converts and len(data) > MAX_ARGUMENTS else data  # the exact form has each value only once
+        # If the data is too large, the caller uses the exact form, which has each value only once.
+        return None if converts and len(data) > MAX_ARGUMENTS else data
 
     def _check_wrapper(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> None:
         """Raise TypeError if the outermost wrapper would refuse a call."""
@@ -237,7 +242,8 @@ class TaskCodec:
                 continue
             if _same(codec.decode(found.data), value):
                 return found
-            fitting += [found] if parameter == expected != PLAIN else []  # such as a tuple for a `list`
+            # The value fits but arrives converted, such as a tuple for a `list`.
+            fitting += [found] if parameter == expected != PLAIN else []
         if fitting:
             return fitting[0]
         why = error or f"this {type(value).__name__} would arrive as plain JSON; annotate its type"
@@ -337,7 +343,7 @@ class TaskCodec:
         rest = given.pop(self._variable.get(Parameter.VAR_KEYWORD, PLAIN), {})
         names = self._positional[: count - len(more)]
         if len(names) + len(more) != count or not given.keys() <= {*names, *keywords} or (more and names != self._positional):
-            return self._by_name(given | self._packed(more, rest))  # this version has its parameters in another order
+            return self._by_name(given | self._packed(more, rest))  # This version of the function has its parameters in another order.
         return (*map(given.get, names), *more), {name: rest[name] if name in rest else given.get(name) for name in keywords}
 
     def _packed(self, more: tuple[object, ...], rest: dict[str, object]) -> dict[str, object]:
@@ -345,7 +351,7 @@ class TaskCodec:
 
     def _by_name(self, given: dict[str, object]) -> Call:
         """Build a call that gives each parameter its value, and leaves out the others."""
-        needed = self._positional  # these must be passed by position
+        needed = self._positional  # These parameters must be passed by position.
         if self._variable.get(Parameter.VAR_POSITIONAL) not in given:
             ends = [end for end, name in enumerate(needed, 1) if name in given and self._parameters[name].kind is Parameter.POSITIONAL_ONLY]
             needed = needed[: max(ends, default=0)]
@@ -354,7 +360,7 @@ class TaskCodec:
                 continue
             if parameter.default is Parameter.empty and (name in needed or self._trusted()):
                 raise self._other_version(f"needs the argument {name!r}")
-            if name in needed:  # a gap would shift the later ones
+            if name in needed:  # A gap would shift the later arguments.
                 given[name] = parameter.default
         call = inspect.BoundArguments(self._signature, given)
         return call.args, call.kwargs
@@ -373,7 +379,8 @@ class TaskCodec:
     def _plain_result(self, value: object) -> bytes:
         """Encode a result whose annotation is of no use, or return b""."""
         usable, plain = self._is_usable(RESULT), self._codecs[PLAIN]
-        if not usable or (self._wrapped and self._codec(RESULT).decode is not bytes):  # a wrapper may return something else
+        # A wrapper may return another type than the function's annotation says.
+        if not usable or (self._wrapped and self._codec(RESULT).decode is not bytes):
             with contextlib.suppress(InvalidRequest):
                 if _same(plain.decode(data := plain.encode(value)), value):
                     return PLAIN_RESULT + data
@@ -421,7 +428,7 @@ def _is_loose(hint: object) -> bool:
         bare = shape.cls in (dict, list, tuple, set, frozenset) or shape.cls.__module__ == "collections.abc"
         if (bare and not shape.args) or (shape.cls is object and shape is not shapes[0]):
             return True
-        if not has_fields(shape.cls):  # `payloads` warns about fields
+        if not has_fields(shape.cls):  # Classes with fields are skipped, because `payloads` warns about their fields.
             shapes += [each for each in shape.args if each not in shapes]
     return False
 
@@ -432,7 +439,7 @@ def _warning_once(codec: _Codec, where: str) -> _Codec:
     def encode(value: object) -> bytes:
         nonlocal warned
         data = codec.encode(value)
-        with ignoring_errors():  # the `__eq__` of the application may raise
+        with ignoring_errors():  # The `__eq__` of the application may raise.
             if not warned and codec.decode(data) != value:
                 warned = True
                 LOG.warning("%s: its contents arrive as plain JSON, such as text for a date or a key; annotate their types", where)

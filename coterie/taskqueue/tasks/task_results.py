@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import contextlib
 import math
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from datetime import timedelta
 from typing import Any, Final, Generic, TypeVar
 
@@ -17,12 +16,13 @@ from coterie.actors.errors import Indeterminate, InvalidRequest, NoQuorum, NotLe
 from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.runtime.arguments import plain
 from coterie.actors.runtime.durations import seconds
-from coterie.moved import pickled_as_in_0_10
 from coterie.proto.packing import pack
 from coterie.proto.record_batch import MAX_NAME
 from coterie.sdk.calls.run import CURRENT
 from coterie.sdk.link import Link, first_call
-from coterie.state.commands import Counted, check, decode_result
+from coterie.state.checks import check
+from coterie.state.codec import decode_result
+from coterie.state.commands import Counted
 from coterie.state.messages import StateCommand, StateRead, request
 from coterie.state.tasks.commands import ENDED, ChangeTasks, Enqueue, Progress, TaskRecord, TaskState, decode_task
 from coterie.taskqueue.tasks import deferred, eager_mode, waits
@@ -30,40 +30,26 @@ from coterie.taskqueue.tasks.deferred import Deferred
 
 R = TypeVar("R", covariant=True)
 
-LONGEST_WAIT: Final = 5.0  # seconds that the node holds one request for a result
-LEADER_PATIENCE: Final = 2.0  # seconds that a read may take, even if the caller waits for less
-PAUSE: Final = 0.1  # seconds before a read that has failed is repeated
-# The errors of a read while nodes start, stop, hang or elect a leader.
+LONGEST_WAIT: Final = 5.0  # The node holds one request for a result for at most this many seconds.
+LEADER_PATIENCE: Final = 2.0  # A read may take this many seconds, even if the caller's timeout is shorter.
+PAUSE: Final = 0.1  # A failed read is repeated after this many seconds.
+# A read gets these errors while nodes start, stop, hang or elect a leader.
 _PASSING: Final = (NoQuorum, NotLeader, Indeterminate, Overloaded, errors.Unreachable, errors.StorageError, pykka.ActorDeadError)
 
 
-@pickled_as_in_0_10
 class _Unanswered(TaskTimeout, NoQuorum):
     """The time for a result has passed while the cluster did not answer."""
 
 
-@pickled_as_in_0_10
 class _Busy(TaskTimeout, Overloaded):
     """The time for a result has passed while the cluster was too busy to answer."""
 
 
-@pickled_as_in_0_10
 class _UnansweredOrBusy(_Unanswered, _Busy):
     """The time for a result has passed before the node could tell which."""
 
 
-_UnansweredOrBusy.__name__ = _Unanswered.__name__ = _Busy.__name__ = "TaskTimeout"  # for logs, which should show a name that the manual has
-
-
-@contextlib.contextmanager
-def explain_old_node(node: Callable[[], Link]) -> Iterator[None]:
-    """Replace the errors that a node of version 0.1.0 gives for tasks."""
-    try:
-        yield
-    except (errors.VersionMismatch, InvalidRequest) as error:
-        if isinstance(error, InvalidRequest) and "no such query" not in str(error):
-            raise
-        raise deferred.old_node(node) from None
+_UnansweredOrBusy.__name__ = _Unanswered.__name__ = _Busy.__name__ = "TaskTimeout"  # Logs should show the name that the manual documents.
 
 
 class TaskResult(Generic[R]):
@@ -79,13 +65,15 @@ class TaskResult(Generic[R]):
     def __init__(self, task: str | Deferred, node: Callable[[], Link], decode: Callable[[str, bytes], R]) -> None:
         self._deferred = task if isinstance(task, Deferred) else None
         self.id: str = task.id if isinstance(task, Deferred) else plain(task)
-        is_usual = isinstance(self.id, str) and self.id.isascii() and 0 < len(self.id) <= MAX_NAME  # `check` is slow
+        # A usual id skips `check`, which is slow.
+        is_usual = isinstance(self.id, str) and self.id.isascii() and 0 < len(self.id) <= MAX_NAME
         if self._deferred is None and not is_usual:
             check(Enqueue(self.id, "task", b""))
         self._node, self._decode = node, decode
         self._maker = CURRENT.get(None)
         mode = eager_mode.mode_of(node)
-        self._eager = mode if mode is not None and self.id in mode.records else None  # it answers in place of the cluster
+        # For an eager task, the eager mode answers in place of the cluster.
+        self._eager = mode if mode is not None and self.id in mode.records else None
 
     def __repr__(self) -> str:
         return f"TaskResult({self.id!r})"
@@ -116,7 +104,7 @@ class TaskResult(Generic[R]):
 
     async def aresult(self, timeout: str | float | timedelta | None = None) -> R:
         """Wait until the task has ended, and return its result. See `result`."""
-        import asyncio  # the caller has imported it
+        import asyncio  # The import costs nothing here, because the caller has already loaded asyncio.
 
         until = _deadline(timeout)
         await self._asend()
@@ -191,7 +179,7 @@ class TaskResult(Generic[R]):
 
     def _pause_after(self, error: Exception, until: float) -> float:
         """Return the seconds before the next read, or raise if there is none."""
-        if isinstance(error, pykka.ActorDeadError) and not self._node().is_alive():  # this process has stopped its cluster object
+        if isinstance(error, pykka.ActorDeadError) and not self._node().is_alive():  # This process has stopped its cluster object.
             raise error
         if (left := until - time.monotonic()) <= 0:
             kind = _Busy if isinstance(error, Overloaded) else _Unanswered
@@ -203,16 +191,14 @@ class TaskResult(Generic[R]):
     def _ask(self, message: StateCommand | StateRead) -> Any:
         if self._eager is not None:
             return msgspec.msgpack.encode(self._eager.records.get(self.id))
-        with explain_old_node(self._node):
-            return first_call.within(message.timeout, self._node).ask(message)
+        return first_call.within(message.timeout, self._node).ask(message)
 
     async def _aask(self, message: StateCommand | StateRead) -> Any:
         if self._eager is not None:
             return self._ask(message)
-        with IMPORTING:  # a service without coroutines never imports asyncio
+        with IMPORTING:  # The import is local, so that a service without coroutines never loads asyncio.
             from coterie.sdk.futures import resolved
-        with explain_old_node(self._node):
-            return await resolved(self._node().ask(message, block=False))
+        return await resolved(self._node().ask(message, block=False))
 
     def _cancellation(self, force: bool) -> StateCommand:
         return request(ChangeTasks("cancel", self.id, time=int(time.time() * 1000), force=bool(force)))
@@ -234,7 +220,7 @@ class TaskResult(Generic[R]):
         if task.state == "cancelled":
             raise errors.TaskCancelled(f"{what} was cancelled: {task.error}" if task.error else f"{what} was cancelled")
         if task.state == "failed":
-            advice = "; `coterie tasks retry` runs it again" if self._eager is None else ""  # no node knows an eager task
+            advice = "; `coterie tasks retry` runs it again" if self._eager is None else ""  # No node knows an eager task.
             raise errors.TaskFailed(f"{what} failed in attempt {task.attempt}: {task.error}{advice}")
         if task.state != "succeeded":
             last = f" (last error: {task.error})" if task.error else ""

@@ -72,7 +72,7 @@ def _current(span: trace.Span) -> Iterator[None]:
         raise
     except BaseException as error:
         failure = error
-        with ignoring_errors():  # the `__str__` of the error is application code
+        with ignoring_errors():  # The `__str__` of the error is application code.
             span.record_exception(error)
         raise
     finally:

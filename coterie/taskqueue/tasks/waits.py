@@ -15,8 +15,9 @@ from typing import Final, Self
 from coterie.sdk.calls.run import CURRENT, Run
 from coterie.state.tasks.commands import ENDED, TaskRecord
 
-IN_CHILD: Final[list[Run]] = []  # in a child process: the run of its current function
-# The runners of this process. Each gets the waits of threads that work for no known task, and whether such a wait is stuck.
+IN_CHILD: Final[list[Run]] = []  # In a child process, this list holds the run of the current function.
+# Each runner of this process adds a callback here.
+# The callback gets the waits of threads that work for no known task, and whether such a wait is stuck.
 ON_FOREIGN_WAIT: Final[list[Callable[[object, bool], object]]] = []
 
 
@@ -50,7 +51,7 @@ def polled(run: Run | None, task: TaskRecord) -> None:
         run._polled[task.id] = True
         wants(run, task.id)
         run._on_wait(task.name)
-    elif task.id not in run._wanted:  # later ones have pushed it out
+    elif task.id not in run._wanted:  # Later tasks have pushed this id out of `_wanted`.
         wants(run, task.id)
 
 

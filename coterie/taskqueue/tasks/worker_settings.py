@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 from coterie.actors.config import Config
 from coterie.actors.config.fields import split_csv
 
-_flags: Final[dict[str, Any]] = {}  # for all cluster objects, because the application may start one while it is imported
+_flags: Final[dict[str, Any]] = {}  # The flags apply to all cluster objects, because the application may start one while it is imported.
 
 
 class WorkerSettings(NamedTuple):

@@ -30,7 +30,7 @@ def work(label: str, directory: Path) -> None:
     signal.signal(signal.SIGTERM, lambda *_: stopping.set())
     with Cluster.from_env() as cluster:
         for cls in (Order, AsyncOrder, Buyer):
-            cluster.register(cls, name=cls.__name__, each="key", strict=True)
+            cluster.register(cls, name=cls.__name__, each="key")
         (directory / f"{label}.ready").touch()
         stopping.wait()
 

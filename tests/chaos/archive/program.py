@@ -72,7 +72,7 @@ class Shop:
 
     def serve(self) -> None:
         self.cluster.register(Ledger, name="ledger", each="key")
-        self.cluster.register(Order, name="order", each="key", strict=True)
+        self.cluster.register(Order, name="order", each="key")
 
     def _ledger(self, writer: int) -> Any:
         return self.cluster.actor_named("ledger", Ledger, key=writer)

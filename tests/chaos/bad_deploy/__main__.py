@@ -4,11 +4,11 @@ This is the third part of `make chaos-actors`. It needs iproute2 and Prometheus.
 Run it as root, with `python -m tests.chaos.bad_deploy [--keys N] [--seconds S]`. Each machine has a network namespace.
 `customers.check` has the rules. A violation ends the run with exit code 1 and keeps the logs.
 
-Three hosts have 10,000 keys that ask and have timers, half of them with `retries=math.inf`. A deploy lets one method raise for two
+Three hosts have 10,000 keys that ask and have timers, half of them with `strict=False`. A deploy lets one method raise for two
 minutes, and a shipped critical alert must fire for both classes. The campaign then follows the runbook with the real commands, and kills
-the leader during the requeue. Each message must take effect once, and with endless retries also in order.
+the leader during the requeue. Each message must take effect once, and only a dead letter may lose its place.
 
-For a short run, add `--keys 1000 --seconds 15`. Below 120 s, the alerts get shorter durations, and the default is three attempts.
+For a short run, add `--keys 1000 --seconds 15`. Below 120 s, the alerts get shorter durations, and `repl_attempts` is 3.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from tests.chaos.bad_deploy.customers import CLASSES, DEFAULT, ENDLESS, VAULT, DeployedBugError, check
+from tests.chaos.bad_deploy.customers import CLASSES, LENIENT, STRICT, VAULT, DeployedBugError, check
 from tests.chaos.bad_deploy.stage import Service
 from tests.chaos.ledger.stage import PATIENCE
 from tests.chaos.remote import NODES
@@ -39,12 +39,12 @@ def interrupt_requeue(service: Service, letters: int, tell: Tell) -> None:
     leader = service.leader()
     service.contact = next(host for host in NODES if host != leader)
     service.measure()
-    command = service.begin("requeue", DEFAULT)
+    command = service.begin("requeue", LENIENT)
     left = letters
 
     def has_begun() -> bool:
         nonlocal left
-        left = service.open_letters(DEFAULT)
+        left = service.open_letters(LENIENT)
         return left < letters or command.poll() is not None
 
     eventually(has_begun, "the requeue begins", PATIENCE, longest_pause=0.005)
@@ -61,16 +61,16 @@ def repair(service: Service, count: int, tell: Tell) -> int:
     """Follow the runbook. Returns the number of letters."""
     for name in CLASSES:
         service.operate("pause", name)
-    assert DeployedBugError.__name__ in service.operate("letters", DEFAULT)
-    assert f"{ENDLESS}-" in service.operate("keys", ENDLESS, "--stuck")
+    assert DeployedBugError.__name__ in service.operate("letters", LENIENT)
+    assert f"{STRICT}-" in service.operate("keys", STRICT, "--stuck")
     service.roll_out(is_bad=False)
     service.send("after", count)  # these must not overtake the messages that wait for a retry
     for name in CLASSES:
         service.operate("resume", name)
         tell(f"retry {name}: {service.operate('retry', name)}")
-    letters = service.open_letters(DEFAULT)
+    letters = service.open_letters(LENIENT)
     interrupt_requeue(service, letters, tell)
-    tell(f"requeue again: {service.operate('requeue', DEFAULT)}")
+    tell(f"requeue again: {service.operate('requeue', LENIENT)}")
     service.wait_idle(*CLASSES, VAULT)
     assert not any(map(service.open_letters, (*CLASSES, VAULT))), "letters are still open"
     return letters
@@ -96,14 +96,14 @@ def run(count: int, seconds: float, directory: Path, tell: Tell) -> Counter[str]
         service.send("during", count, seconds)
         alerts = {name: service.critical_alerts(name) for name in CLASSES}
         # A busy machine needs longer for all attempts, and the requeue must have enough letters to be interrupted.
-        eventually(lambda: service.open_letters(DEFAULT) >= count // 2, "half of the keys have a letter", 3 * PATIENCE, longest_pause=1.0)
+        eventually(lambda: service.open_letters(LENIENT) >= count // 2, "half of the keys have a letter", 3 * PATIENCE, longest_pause=1.0)
         tell(f"the rollback begins; critical alerts after {seconds:g} s: {alerts}")
         figures = Counter({"keys": count * len(CLASSES), "letters": repair(service, count, tell)})
 
         vaults = service.export(VAULT)
         for name in CLASSES:
             figures[f"keys of {name} out of order"] = check(name, count, service.export(name), vaults)
-        tell(f"each message has taken effect once, and those of {ENDLESS} in order")
+        tell(f"each message has taken effect once, and those of {STRICT} in order")
         service.check_logs()
         assert all(alerts.values()), f"a class had no critical alert before the rollback: {alerts}"
         service.measure()

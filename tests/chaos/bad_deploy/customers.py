@@ -10,9 +10,9 @@ from typing import Final
 
 from coterie import AsyncClusterActor
 
-ENDLESS: Final = "endless"  # the class with `retries=math.inf`
-DEFAULT: Final = "default"
-CLASSES: Final = (ENDLESS, DEFAULT)
+STRICT: Final = "strict"
+LENIENT: Final = "lenient"  # This class has `strict=False`.
+CLASSES: Final = (STRICT, LENIENT)
 VAULT: Final = "vault"
 IS_BAD: Final = "BAD_DEPLOY"  # a variable of the environment
 PHASES: Final = ("before", "during", "after")
@@ -21,6 +21,11 @@ FEE: Final = "fee"  # the order of a timer
 
 class DeployedBugError(Exception):
     """The bad version has run."""
+
+
+def fails_at_once(key: str) -> bool:
+    """Return whether the bad version fails before its ask. Other keys fail after it."""
+    return key[-1] in "01234"
 
 
 @dataclass
@@ -40,7 +45,7 @@ class Vault(AsyncClusterActor[Book]):
 class Customer(AsyncClusterActor[Book]):
     async def pay(self, order: str) -> None:
         is_bad = bool(os.environ.get(IS_BAD))
-        if is_bad and self.key[-1] in "01234":  # the other keys fail with an outcome to keep
+        if is_bad and fails_at_once(self.key):
             raise DeployedBugError
         receipt = await self.node.actor_named(VAULT, Vault, key=self.key).ask(Vault.take, order)
         self.state.entries.append((order, receipt))
@@ -75,6 +80,6 @@ def check(name: str, count: int, books: Mapping[str, Book], vaults: Mapping[str,
         assert sorted(paid) == sorted(taken), f"{key} has paid {paid}, but its vault has taken {taken}"
         booked.remove(FEE)  # even without failures, a timer has no fixed place
         is_in_order = booked == sent and paid == taken
-        assert is_in_order or name != ENDLESS, f"{key} is out of order: {books[key]}, and its vault has {taken}"
+        assert is_in_order or (name == LENIENT and fails_at_once(key)), f"{key} is out of order: {books[key]}, and its vault has {taken}"
         reordered += not is_in_order
     return reordered

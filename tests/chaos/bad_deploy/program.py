@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 import signal
 import sys
 import threading
@@ -16,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from coterie import AsyncCluster, Cluster
-from tests.chaos.bad_deploy.customers import CLASSES, DEFAULT, ENDLESS, VAULT, Customer, Vault, methods_for
+from tests.chaos.bad_deploy.customers import CLASSES, LENIENT, STRICT, VAULT, Customer, Vault, methods_for
 
 SENDERS: Final = 100
 TIMEOUT: Final = 120.0  # seconds
@@ -27,8 +26,8 @@ def work(label: str, directory: Path) -> None:
     signal.signal(signal.SIGTERM, lambda *_: stopping.set())
     with Cluster.from_env() as cluster:
         cluster.register(Vault, name=VAULT, each="key")
-        cluster.register(Customer, name=ENDLESS, each="key", retries=math.inf)
-        cluster.register(Customer, name=DEFAULT, each="key")
+        cluster.register(Customer, name=STRICT, each="key")
+        cluster.register(Customer, name=LENIENT, each="key", strict=False, max_backoff=1.5)
         (directory / f"{label}.ready").touch()
         stopping.wait()
 

@@ -1,12 +1,12 @@
-"""Upgrade a bank from 0.6.0, and run its accounts as keys while their hosts fail.
+"""Upgrade a bank whose accounts are keys, and then let their hosts fail.
 
 This is the second part of `make chaos-actors`. It needs iproute2, and a clone with the project's history.
 Run it as root, with `python -m tests.chaos.ledger [--accounts N] [--rounds N] [--seed S]`. Each machine has a network namespace.
 `checks` has the rules. A violation ends the run with exit code 1 and keeps the logs and histories.
 
-It upgrades the machines of `tests.chaos.bank` from 0.6.0, while a named actor must count each message once. A class with keys must wait
-for the last node. Its 10,000 accounts then get deposits, transfers, holds that expire by timers, and deletions. Nine rounds kill, pause,
-cut off and deploy machines, fill one disk, and replace one replica.
+It upgrades the machines of `tests.chaos.bank` from the previous release, while a named actor must count each message once. Meanwhile and
+afterwards, 10,000 accounts get deposits, transfers, holds that expire by timers, and deletions. Nine rounds kill, pause, cut off and
+deploy machines, fill one disk, and replace one replica.
 
 The money must add up exactly. Each hold must expire once and not early, unless it is cancelled or its account is deleted. The records on
 each node, the replies and the stored keys must agree. Each balance must be the sum of its rows. Each machine follows some accounts,
@@ -64,19 +64,16 @@ FAULTS: Final = (
 )
 
 
-def upgrade(ledger: Ledger) -> float:
-    """Upgrade one machine after the other. Returns when the last node's turn came."""
+def upgrade(ledger: Ledger) -> None:
+    """Upgrade one machine after the other."""
     leader = ledger.leader()
     first, second = (host for host in NODES if host != leader)
     for machine in first, CLIENT, second, leader:
-        began = time.time()
         ledger.measure()
         ledger.upgrade(machine)
-        ledger.wait_answers(TILL)
+        ledger.wait_answers(TILL, ACCOUNT)
         ledger.wait_quorum()
-        tell(f"{machine} is upgraded, and the named actor answers all")
-    ledger.wait_answers(ACCOUNT)
-    return began
+        tell(f"{machine} is upgraded, and the actors answer all")
 
 
 def play_round(ledger: Ledger, fault: Fault, allowed: int, rng: random.Random) -> str:
@@ -96,7 +93,7 @@ def play_round(ledger: Ledger, fault: Fault, allowed: int, rng: random.Random) -
     return f"{machine}, a {fault.target}, {fault.text}; all answer {taken:.1f} s after the repair; {ledger.count_sent()} orders so far"
 
 
-def finish(ledger: Ledger, orders: list[Order], upgraded_at: float) -> dict[str, int]:
+def finish(ledger: Ledger, orders: list[Order]) -> dict[str, int]:
     """Wait for the last order and the last timer, and check everything. Returns the figures."""
     eventually(lambda: ledger.count_sent() >= len(orders), "all senders have their answers", PATIENCE, longest_pause=1.0)
     eventually(lambda: is_complete(orders, ledger.read(NODES[0])[0]), "all credits arrive, and all holds end", PATIENCE)
@@ -114,9 +111,6 @@ def finish(ledger: Ledger, orders: list[Order], upgraded_at: float) -> dict[str,
     check_rows(entries, books, rows)
     assert not any(cents for _, cents, _ in history[ACCOUNT]), "a call has read rows that differ from its balance"
     check_till(history[TILL])
-    assert min(entry.time for entry in entries) > upgraded_at, "a key has run beside a node of 0.6.0"
-    refused = sum(error == "VersionMismatch" for _, _, error in history["repeated"])
-    assert refused, "no order has met a node of 0.6.0"
     for label, path in history["imported"]:
         expected = str(ledger.release / "coterie" / "__init__.py") if label.endswith(".1") else coterie.__file__
         assert path == expected, f"{label} has imported {path}"
@@ -138,8 +132,7 @@ def finish(ledger: Ledger, orders: list[Order], upgraded_at: float) -> dict[str,
         "followed rows": sum(row is not None for *_, row in history["followed"]),
         "resets of followers": sum(row is None for *_, row in history["followed"]),
         "replies of the named actor": len(history[TILL]),
-        "calls refused during the upgrade": refused,
-        "other repeated calls": len(history["repeated"]) - refused,
+        "repeated calls": len(history["repeated"]),
         "peak MiB of a node": round(ledger.peak),
     }
 
@@ -153,12 +146,12 @@ def run(directory: Path, accounts: int, rounds: int, seed: int) -> dict[str, int
         try:
             ledger.allow(accounts // (rounds + 1))
             ledger.repair()
-            ledger.wait_answers(TILL)
+            ledger.wait_answers(TILL, ACCOUNT)
             ledger.wait_quorum()
-            upgraded_at = upgrade(ledger)
+            upgrade(ledger)
             for number, fault in enumerate(faults, 1):
                 tell(f"round {number} of {rounds}: {play_round(ledger, fault, accounts * (number + 1) // (rounds + 1), rng)}")
-            return finish(ledger, [order for number in range(accounts) for order in orders_for(number, accounts)], upgraded_at)
+            return finish(ledger, [order for number in range(accounts) for order in orders_for(number, accounts)])
         finally:
             ledger.close()
 

@@ -1,6 +1,6 @@
 """Accounts as keys, a named actor beside them, and the orders that senders give.
 
-The amounts are random, so an instance that handles a message again gets another result. Version 0.6.0 must be able to import this.
+The amounts are random, so an instance that handles a message again gets another result. The previous release runs this too.
 """
 
 from __future__ import annotations
@@ -10,8 +10,7 @@ import time
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-import coterie
-from coterie import ClusterActor, Publish
+from coterie import ClusterActor, Publish, Rows
 
 ACCOUNT: Final = "account"
 TILL: Final = "till"
@@ -45,8 +44,7 @@ class Entry:
 
 
 class Account(ClusterActor[Book]):
-    if hasattr(coterie, "Rows"):
-        changes = coterie.Rows[int, tuple[str, str, int]]()  # the order, the kind and the change of each entry
+    changes = Rows[int, tuple[str, str, int]]()  # the order, the kind and the change of each entry
 
     def deposit(self, order: str, cents: int) -> Entry:
         self.state.free += cents

@@ -1,6 +1,6 @@
 """The processes of the campaign with keys: `work LABEL DIRECTORY ACCOUNTS`, or `read`.
 
-Both take their settings from the environment. Under version 0.6.0, a worker has only the named actor.
+Both take their settings from the environment. The previous release runs them too.
 """
 
 from __future__ import annotations
@@ -20,10 +20,8 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any, Final
 
-import pykka
-
 import coterie
-from coterie import Cluster, CoterieError, DiskFull, Indeterminate, NoQuorum, Overloaded, Record, RegisterHandler, VersionMismatch
+from coterie import Cluster, CoterieError, DiskFull, Indeterminate, NoQuorum, Overloaded, Record, RegisterHandler
 from tests.chaos.ledger.accounts import ACCOUNT, ENTRIES, FOLLOWED, TILL, Account, Order, Till, orders_for
 from tests.chaos.ledger.checks import in_order
 from tests.chaos.remote_checks import read_history
@@ -33,8 +31,7 @@ SENDERS: Final = 50  # threads of a worker. Each waits for one order before it s
 ALLOWED: Final = "allowed"  # a file with the number of accounts that may have got orders
 PACE: Final = (0.1, 0.7)  # seconds between two orders of a sender
 TIMEOUTS: Final = (2.0, 60.0)  # one ends during a takeover, and the other continues through it
-TEMPORARY: Final = (DiskFull, Indeterminate, NoQuorum, Overloaded, VersionMismatch)
-HAS_KEYS: Final = hasattr(Cluster, "actor_keys")
+TEMPORARY: Final = (DiskFull, Indeterminate, NoQuorum, Overloaded)
 
 
 class Worker:
@@ -103,7 +100,7 @@ class Worker:
     def report(self) -> None:
         while not self.stopping.wait(0.5):
             began = time.monotonic()
-            with contextlib.suppress(CoterieError, pykka.ActorDeadError):  # a node of 0.6.0 that stops may answer with the second
+            with contextlib.suppress(CoterieError):
                 status = self.cluster.status()
                 self.note("quorum", status.leader_id, status.may_fail, [member.id for member in status.members], began)
 
@@ -117,11 +114,10 @@ class Worker:
         with self.cluster:
             self.cluster.ref.ask(RegisterHandler(Till, name=TILL))
             threads = [threading.Thread(target=self.count), threading.Thread(target=self.report)]
-            if HAS_KEYS:
-                self.cluster.register(Account, name=ACCOUNT, each="key")
-                threads += [threading.Thread(target=self.send, args=(sender, done)) for sender in range(SENDERS)]
-                threads.append(threading.Thread(target=self.audit))
-                threads += [threading.Thread(target=self.follow, args=(account, cursors.get(account))) for account in FOLLOWED]
+            self.cluster.register(Account, name=ACCOUNT, each="key")
+            threads += [threading.Thread(target=self.send, args=(sender, done)) for sender in range(SENDERS)]
+            threads.append(threading.Thread(target=self.audit))
+            threads += [threading.Thread(target=self.follow, args=(account, cursors.get(account))) for account in FOLLOWED]
             for thread in threads:
                 thread.start()
             self.stopping.wait()

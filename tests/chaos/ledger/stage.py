@@ -1,4 +1,4 @@
-"""The machines of the bank, with small disks, and at first with version 0.6.0.
+"""The machines of the bank, with small disks, and at first with the previous release.
 
 This process needs a mount namespace of its own.
 """
@@ -22,10 +22,9 @@ from tests.chaos.ledger.checks import Row, entry_of
 from tests.chaos.network import Network
 from tests.chaos.remote import NODES
 from tests.support.processes.nodes import Node
-from tests.support.releases import checkout
+from tests.support.releases import COMMITS, PREVIOUS, checkout
 from tests.support.waiting import eventually
 
-RELEASE: Final = "852ee6f4"  # version 0.6.0
 PATIENCE: Final = 240.0  # seconds. On a busy machine, a new replica can take a minute just to start
 
 
@@ -40,8 +39,8 @@ class Ledger(Bank):
     def __init__(self, directory: Path, network: Network, accounts: int) -> None:
         super().__init__(directory, network)
         self.accounts = accounts
-        self.release = checkout(RELEASE, directory / "release")
-        shutil.copytree(Path(__file__).parent, self.release / "tests" / "chaos" / "ledger")
+        self.release = checkout(COMMITS[PREVIOUS], directory / "release")
+        shutil.copytree(Path(__file__).parent, self.release / "tests" / "chaos" / "ledger", dirs_exist_ok=True)
         self.sources = dict.fromkeys(MACHINES, self.release)
         self.ids = {host: host for host in NODES}
         self._fillers = contextlib.ExitStack()

@@ -1,4 +1,4 @@
-"""An operator sees both paths of strict messages after a deploy, and accepts one."""
+"""An operator sees both paths of messages after a deploy, and accepts one."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def node(tmp_path_factory):
 
 def start(node, cls, name, each="key", **options):
     shop = Shop()
-    node.register(cls, name=name, each=each, args=(shop,), strict=True, backoff="1h", max_backoff="1h", **options)
+    node.register(cls, name=name, each=each, args=(shop,), backoff="1h", max_backoff="1h", **options)
     return shop, node.actor_operator(name)
 
 

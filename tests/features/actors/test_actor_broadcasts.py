@@ -2,7 +2,7 @@
 
 import pytest
 
-from coterie import AsyncClusterActor, ClusterActor, HandlerFailed, InvalidRequest
+from coterie import AsyncClusterActor, ClusterActor, HandlerFailed, InvalidRequest, RejectRecord
 from coterie.testing import LocalActor
 from tests.support.waiting import TIMEOUT, eventually
 
@@ -13,7 +13,7 @@ class Lot(ClusterActor[int]):
         self.node.broadcast(name, cents)
         self.node.step("check", self._check, name)
         if cents < 0:
-            raise HandlerFailed("declined")
+            raise RejectRecord("declined")
 
     def _check(self, name: str) -> None:
         self.node.broadcast(name, 0, on_commit=False)
@@ -25,7 +25,7 @@ class AsyncLot(AsyncClusterActor[int]):
         self.node.broadcast(name, cents)
         self.node.broadcast(name, 0, on_commit=False)
         if cents < 0:
-            raise HandlerFailed("declined")
+            raise RejectRecord("declined")
 
 
 @pytest.mark.parametrize("key", [None, "vase"])

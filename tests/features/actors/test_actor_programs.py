@@ -100,14 +100,15 @@ def test_a_backup_has_the_keys_and_no_record_repeats_after_a_restore_or_a_deleti
     assert len(set(records)) == 12, records
 
 
-def test_a_message_that_kills_its_process_becomes_a_dead_letter(tmp_path):
+def test_without_strict_a_message_that_kills_its_process_becomes_a_dead_letter(tmp_path):
     address = free_address()
     addresses = {"raft_addr": address, "mem_bind": "127.0.0.1:0", "mgmt_addr": "127.0.0.1:0"}
     with Cluster(node_id="n1", bootstrap=True, data_dir=tmp_path, request_timeout=30, **addresses) as cluster:
-        run(tmp_path, address, REGISTER + "total.ask(1)")
+        register = REGISTER.replace("name=", "strict=False, name=")
+        run(tmp_path, address, register + "total.ask(1)")
         for number in (2, -1, 3):
             cluster.actor_named("sum").tell(number)
-        runs = (run_script(PROGRAM + REGISTER + "print(total.ask(None)); node.stop()", str(tmp_path), address) for _ in range(9))
+        runs = (run_script(PROGRAM + register + "print(total.ask(None)); node.stop()", str(tmp_path), address) for _ in range(9))
         assert next(done for done in runs if done.returncode != 9).stdout == "[1, 2, 3]\nstopped\n"
         (letter,) = eventually(lambda: cluster.dead_letters().letters)
         assert (letter.data, letter.attempts) == (b"-1", 5) and "the process ended" in letter.reason

@@ -11,7 +11,7 @@ import pytest
 
 from coterie import AsyncClusterActor, ClusterActor, DeadlineExceeded, Deadlock, HandlerFailed, InvalidRequest, Publish
 from coterie.durable.turns import key_worker
-from tests.support.actors import letters
+from tests.support.actors import letters, wait_for_error
 from tests.support.waiting import TIMEOUT, eventually
 
 
@@ -130,24 +130,21 @@ def test_a_retry_gets_the_first_outcomes(start, inner):
     assert (cart.state(), stock.state()) == (["[1, 2]"], Counter(book=2, filled=1))
 
 
-def test_other_arguments_in_a_retry_raise_and_send_nothing(start, inner):
+def test_other_arguments_in_a_retry_stop_it_and_send_nothing(cluster, start, inner):
     def script(actor):
         stock = inner(actor, "stock")
         skus = [f"sku-{number}" for number in range(40)]
         stock.ask(Stock.take_all, set(skus if actor.record.attempt == 1 else skus[::-1]))
-        assert stock.using(message_id="mine").ask(Stock.take, uuid4().hex) == 1
-        try:
-            stock.ask(Stock.take, uuid4().hex)
-        except InvalidRequest as error:
-            return error
+        taken.append(stock.using(message_id="mine").ask(Stock.take, uuid4().hex))
+        stock.ask(Stock.take, uuid4().hex)
         raise ValueError("again")
 
+    taken = []
     stock = start(Stock, "stock")
     cart = start(Script, "cart", script)
     cart.tell(Script.play)
-    cart.ask(Script.ping)
-    assert "with other arguments than before" in cart.state()[0]
-    assert stock.state().total() == 42
+    wait_for_error(cluster, cart.name, "has left the path")
+    assert (taken[:2], stock.state().total()) == ([1, 1], 42)
 
 
 def test_a_message_id_counts_for_all_callers(start, inner):
@@ -254,17 +251,32 @@ def test_a_coroutine_waits_for_several_at_once(cluster, run, start, name):
     assert reply.get() == "[1, 1, 1, 2, 2, 2]"
 
 
-def test_an_ask_needs_a_call_and_a_right_address(start, inner, name, key):
+def test_an_ask_needs_a_call(start, inner):
     def script(actor):
         with ThreadPoolExecutor() as pool, pytest.raises(InvalidRequest, match="only inside one of its calls"):
             pool.submit(inner(actor, "stock").ask, Stock.take, "book").result()
-        with pytest.raises(InvalidRequest, match="nobody has registered"):
-            inner(actor, "unknown").ask(Stock.take, "book")
-        with pytest.raises(InvalidRequest, match="key="):
-            actor.node.actor_named(name("stock"), Stock, key=None if key else "ada").ask(Stock.take, "book")
 
     stock = start(Stock, "stock")
     assert (start(Script, "cart", script).ask(Script.play), stock.state()) == ("None", Counter())
+
+
+def test_an_ask_waits_until_its_callee_is_registered(cluster, start, inner):
+    cart = start(Script, "cart", lambda actor: inner(actor, "stock").ask(Stock.take, "book"), max_backoff="50ms")
+    reply = cart.submit(Script.play)
+    wait_for_error(cluster, cart.name, "nobody has registered")
+    stock = start(Stock, "stock")
+    assert (reply.get(), stock.state()) == ("1", Counter(book=1))
+
+
+def test_an_ask_with_a_wrong_kind_of_address_is_stuck_and_says_why(cluster, start, name, key):
+    def script(actor):
+        actor.node.actor_named(name("stock"), Stock, key=None if key else "ada").ask(Stock.take, "book")
+
+    stock = start(Stock, "stock")
+    cart = start(Script, "cart", script, backoff="1h")
+    cart.tell(Script.play)
+    wait_for_error(cluster, cart.name, "key=")
+    assert (cart.state(), stock.state()) == ([], Counter())
 
 
 def test_on_start_may_ask(start, inner):
@@ -274,23 +286,6 @@ def test_on_start_may_ask(start, inner):
 
     start(Stock, "stock")
     assert start(Starter, "cart", lambda actor: actor.number).ask(Script.play) == "1"
-
-
-def test_an_ask_in_on_start_does_not_count_among_those_of_a_message(start, inner):
-    class Starter(Script):
-        def on_start(self):
-            inner(self, "stock").ask(Stock.take, "start")
-
-    def script(actor):
-        inner(actor, "stock").ask(Stock.take, "book")
-        if actor.record.attempt == 1:
-            raise ValueError("again")
-
-    stock = start(Stock, "stock")
-    cart = start(Starter, "cart", script)
-    cart.tell(Script.play)
-    cart.ask(Script.ping)
-    assert stock.state()["book"] == 1
 
 
 def test_chains_go_on_although_too_many_calls_wait(cluster, run, monkeypatch):

@@ -111,8 +111,6 @@ def test_no_step_begins_while_a_loss_waits_behind_a_backlog(cluster, run, monkey
                 events.append("ended")
             self.state = True
 
-    for name in "FRESH_AFTER_STORING", "FRESH_AFTER_SENDING":  # so the second step needs no commit
-        monkeypatch.setattr(turn, name, TIMEOUT)
     events = []
     has_charged = threading.Event()
     is_lost = threading.Event()

@@ -1,7 +1,6 @@
 """Timers with `cron` and the time of a message, on a real node."""
 
 import json
-import math
 from datetime import UTC, datetime
 from zoneinfo import ZoneInfo
 
@@ -26,7 +25,7 @@ class Subscription(ClusterActor[list[datetime]]):
 
 def test_a_tick_keeps_its_time_and_its_timer_through_a_retry_a_skip_and_a_requeue(cluster, run):
     attempts = []
-    run(Subscription, "subscription", each="key", args=(attempts,), retries=math.inf, backoff=600)
+    run(Subscription, "subscription", each="key", args=(attempts,), backoff=600)
     operator = cluster.actor_operator("subscription")
     ada = cluster.actor_named("subscription", Subscription, key="ada")
     ada.ask(Subscription.begin)

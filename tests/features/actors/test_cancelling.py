@@ -1,21 +1,16 @@
 """`cancel` removes a message that has begun nothing, and interrupts any other."""
 
 import asyncio
+import contextlib
 import threading
 
 import pytest
 
-from coterie import AsyncCluster, CallCancelled, CancelOutcome, InvalidRequest
+from coterie import AsyncCluster, CallCancelled, CancelOutcome, DeadlineExceeded, InvalidRequest
+from coterie.durable.turns.turn import Turn
 from tests.support.processes.commands import clusterctl
-from tests.support.scenes import KEYS, Account, Plain, Scene
+from tests.support.scenes import KEYS, Account, Plain
 from tests.support.waiting import TIMEOUT, eventually
-
-FINISH = {"finish": True, "backoff": "9m"}
-
-
-@pytest.fixture
-def scene(cluster, run, request):
-    return Scene(cluster, run, request.node.name.replace("[", "-").rstrip("]"))
 
 
 class Gate:
@@ -51,10 +46,6 @@ def shown(scene):
     return operator(scene).show(key=scene.address.key or None)
 
 
-def wait_for_failure(scene):
-    eventually(lambda: [each for each in scene.cluster.status().actors if each.name == scene.name and "is down" in each.last_error])
-
-
 def outage():
     raise ConnectionError("the courier is down")
 
@@ -70,9 +61,15 @@ def refunding(ship):
 
 
 @KEYS
-def test_a_fetched_message_is_removed_while_an_earlier_step_goes_on(scene, key):
+def test_a_fetched_message_is_removed_while_an_earlier_step_goes_on(scene, key, monkeypatch):
+    def take_cancels(turn, cancels, take=Turn.take_cancels):
+        take(turn, cancels)
+        removed.extend(cancels.removed)
+
+    removed = []
+    monkeypatch.setattr(Turn, "take_cancels", take_cancels)
     charge = Gate()
-    scene.start(lambda actor: actor.node.step("charge", charge), key, **FINISH)
+    scene.start(lambda actor: actor.node.step("charge", charge), key, backoff="9m")
     operator(scene).pause()  # so that one turn fetches all three
     first, second, third = (order(scene, each) for each in "678")
     operator(scene).resume()
@@ -80,6 +77,8 @@ def test_a_fetched_message_is_removed_while_an_earlier_step_goes_on(scene, key):
     assert scene.address.cancel(message_id="7") is CancelOutcome.REMOVED
     with pytest.raises(CallCancelled, match="before it had begun"):
         second.get()
+    # If the process learns of the cancel only later, the cluster refuses its whole commit, and a step without a stored result runs again.
+    eventually(lambda: removed)
     charge.open()
     assert (first.get(), third.get(), charge.calls) == ("passed", "passed", 2)
     with pytest.raises(CallCancelled):
@@ -100,7 +99,7 @@ def test_a_message_that_is_removed_while_it_runs_has_no_effect(scene, key, work)
         return gate.calls
 
     gate, charges = Gate(), []
-    scene.start(script, key, **FINISH)
+    scene.start(script, key, backoff="9m")
     scene.address.using(message_id="7").tell(Plain.play)
     gate.reached()
     assert scene.address.cancel(message_id="7") == "removed"
@@ -117,9 +116,9 @@ def test_an_operator_removes_a_failing_message_without_a_message_id(scene, key):
         address = scene.cluster.ref.addresses()["http"]
         return clusterctl("actors", *words, scene.name, *(["--key", key] if key else []), "--addr", address, "--output", "table")
 
-    scene.start(lambda actor: outage(), key, **FINISH)
+    scene.start(lambda actor: outage(), key, backoff="9m")
     scene.tell()
-    wait_for_failure(scene)
+    scene.wait_for_error("is down")
     order(scene)
     assert operator(scene).cancel(key=key, message_id="7") == {"outcome": "removed"}
     assert "cancelled" in run("show").stdout
@@ -130,9 +129,9 @@ def test_an_operator_removes_a_failing_message_without_a_message_id(scene, key):
 
 @KEYS
 def test_a_cancel_ends_the_pause_of_a_half_done_message(scene, key):
-    scene.start(refunding(lambda actor: actor.node.step("ship", outage)), key, **FINISH)
+    scene.start(refunding(lambda actor: actor.node.step("ship", outage)), key, backoff="9m")
     reply = order(scene)
-    wait_for_failure(scene)
+    scene.wait_for_error("is down")
     assert (scene.address.cancel(message_id="7"), reply.get()) == ("requested", "refunded")
 
 
@@ -143,7 +142,7 @@ def test_a_plain_step_finishes_and_the_next_one_never_begins(scene, key):
         actor.node.step("ship", parcels.append, "book")
 
     charge, parcels = Gate(), []
-    scene.start(refunding(ship), key, **FINISH)
+    scene.start(refunding(ship), key, backoff="9m")
     order(scene)
     charge.reached()
     assert scene.address.cancel(message_id="7") == "requested"
@@ -168,7 +167,7 @@ def test_the_step_of_a_coroutine_is_interrupted_but_its_refund_is_not(scene, key
             return await other.actor_named(scene.name, key=key).cancel(message_id="7")
 
     began, refund = threading.Event(), Gate()
-    scene.start(script, key, **FINISH)
+    scene.start(script, key, backoff="9m")
     reply = order(scene)
     assert began.wait(TIMEOUT)
     assert asyncio.run(cancel()) == "requested"
@@ -182,7 +181,7 @@ def test_the_step_of_a_coroutine_is_interrupted_but_its_refund_is_not(scene, key
 def test_an_ask_is_interrupted_and_its_callee_continues(scene, key):
     bank = Gate()
     scene.open_bank(bank)
-    scene.start(refunding(lambda actor: scene.account(actor, "a").ask(Account.add, 5)), key, **FINISH)
+    scene.start(refunding(lambda actor: scene.account(actor, "a").ask(Account.add, 5)), key, backoff="9m")
     reply = order(scene)
     bank.reached()
     assert (scene.address.cancel(message_id="7"), reply.get()) == ("requested", "refunded")
@@ -193,13 +192,13 @@ def test_an_ask_is_interrupted_and_its_callee_continues(scene, key):
 @KEYS
 def test_the_next_process_meets_cancels_that_came_while_none_ran(scene, key):
     script = refunding(lambda actor: actor.node.step("ship", outage))
-    process = scene.start(script, key, **FINISH)
+    process = scene.start(script, key, backoff="9m")
     reply = order(scene)
     order(scene, "8")
-    wait_for_failure(scene)
+    scene.wait_for_error("is down")
     process.stop()
     assert [scene.address.cancel(message_id=each) for each in "78"] == ["requested", "removed"]
-    scene.start(script, key, **FINISH)
+    scene.start(script, key, backoff="9m")
     assert reply.get() == "refunded"
     eventually(lambda: not shown(scene)["waiting"])
     assert scene.results() == ["refunded"]
@@ -211,7 +210,7 @@ def test_a_method_can_refuse_cancels(scene):
         return actor.node.step("ship", courier)
 
     courier = Gate()
-    scene.start(refunding(ship), **FINISH)
+    scene.start(refunding(ship), backoff="9m")
     reply = order(scene)
     courier.reached()
     assert scene.address.cancel(message_id="7") == "too_late"
@@ -223,7 +222,6 @@ def test_a_wrong_cancel_says_what_to_do(scene):
     scene.start(str)
     scene.address.ask(Plain.play)
     for cancel, remedy in [
-        (lambda: scene.address.cancel(message_id="7"), "finish=True"),
         (scene.address.cancel, "pass the one with which"),
         (lambda: scene.cluster.actor_named(scene.name).cancel(message_id="7"), "pass key="),
         (lambda: scene.cluster.actor_named("nobody").cancel(message_id="7"), "check the name"),
@@ -232,3 +230,55 @@ def test_a_wrong_cancel_says_what_to_do(scene):
     ]:
         with pytest.raises(InvalidRequest, match=remedy):
             cancel()
+
+
+def test_a_cancel_is_too_late_once_work_has_followed_a_lost_race(scene):
+    async def cool_off():
+        is_waiting.set()
+        await asyncio.to_thread(may_end.wait, TIMEOUT)
+
+    async def script(actor):
+        quotes = [asyncio.create_task(actor.node.step(f"quote {took}", asyncio.sleep, took)) for took in (0, 3600)]
+        _, (loser,) = await asyncio.wait(quotes, return_when=asyncio.FIRST_COMPLETED)
+        loser.cancel()
+        await actor.node.step("cool off", cool_off)
+        return "paid"
+
+    is_waiting = threading.Event()
+    may_end = threading.Event()
+    scene.start(script)
+    scene.address.using(message_id="order").tell(scene.cls.play)
+    assert is_waiting.wait(TIMEOUT)
+    answer = scene.address.cancel(message_id="order")
+    may_end.set()
+    assert (answer, scene.results()) == ("too_late", ["paid"])
+
+
+@pytest.mark.parametrize("failure", ["cancelled", "timed out"])
+def test_a_cancel_lands_beside_a_failure_that_no_work_has_followed(scene, failure):
+    async def script(actor):
+        async def cool_off():
+            is_running.set()
+            await asyncio.Event().wait()
+
+        is_running = asyncio.Event()
+        cooling = asyncio.create_task(actor.node.step("cool off", cool_off))
+        await is_running.wait()
+        with contextlib.suppress(TimeoutError, DeadlineExceeded):
+            async with asyncio.timeout(0.05 if failure == "cancelled" else None):
+                await scene.account(actor, "ada").using(timeout=0.05 if failure == "timed out" else None).ask(Account.add, 1)
+        has_failed.set()
+        try:
+            await cooling
+        except CallCancelled:
+            return "cancelled"
+
+    has_failed = threading.Event()
+    may_answer = threading.Event()
+    scene.open_bank(lambda actor: may_answer.wait(TIMEOUT))
+    scene.start(script, grace=0.1)
+    scene.address.using(message_id="order").tell(scene.cls.play)
+    assert has_failed.wait(TIMEOUT)
+    answer = scene.address.cancel(message_id="order")
+    may_answer.set()
+    assert (answer, scene.results()) == ("requested", ["cancelled"])

@@ -16,7 +16,6 @@ from coterie import (
     AsyncCluster,
     Cluster,
     ClusterActor,
-    Config,
     DeadLetter,
     DeadlineExceeded,
     HandlerFailed,
@@ -27,8 +26,6 @@ from coterie import (
 )
 from coterie.testing import LocalCluster
 from tests.support.waiting import TIMEOUT, eventually
-
-ANY = "127.0.0.1:0"
 
 
 @dataclass
@@ -74,27 +71,14 @@ class Journal(ClusterActor[Seen]):
         return self.state.items
 
 
-@pytest.fixture(scope="module")
-def config(tmp_path_factory):
-    addresses = {"raft_addr": ANY, "mem_bind": ANY, "mgmt_addr": ANY}
-    rules = {"repl_retry": "20ms", "repl_attempts": 3, "request_timeout": TIMEOUT}
-    return Config(node_id="n1", bootstrap=True, data_dir=tmp_path_factory.mktemp("n1"), **addresses, **rules)
-
-
-@pytest.fixture(scope="module")
-def cluster(config):
-    with Cluster(config) as started:
-        yield started
-
-
 @pytest.fixture
 def host(cluster, config):
     """Return a function that registers a class, as another process would."""
     with contextlib.ExitStack() as stack:
 
-        def register(name, cls=Journal, topics=None, grace=None, **kwargs):
+        def register(name, cls=Journal, topics=None, grace=None, strict=True, unfit="wait", **kwargs):
             other = stack.enter_context(Cluster(config))
-            assert other.ref.ask(RegisterHandler(cls, name=name, topics=topics, grace=grace, kwargs=kwargs))
+            assert other.ref.ask(RegisterHandler(cls, name=name, topics=topics, grace=grace, strict=strict, unfit=unfit, kwargs=kwargs))
             return other
 
         yield register
@@ -190,7 +174,7 @@ def test_a_message_that_raises_has_no_effect_and_can_be_requeued(cluster, host, 
             raise error("no refunds")
 
     host(f"{name} sink", topics=f"{name}.out")
-    host(name, received=fail)
+    host(name, received=fail, strict=False)
     address = cluster.actor_named(name, Journal)
     with pytest.raises(HandlerFailed, match="no refunds"):
         address.ask(Refund(1))
@@ -206,16 +190,16 @@ def test_a_message_that_raises_has_no_effect_and_can_be_requeued(cluster, host, 
 
 
 def test_an_unlisted_class_and_an_ambiguous_value_never_reach_the_actor(cluster, host):
-    host("strict", topics="strict.*")
-    cluster.publish("strict.class", Cancellation(1))
-    cluster.publish("strict.list", [Cancellation(1)])
-    cluster.publish("strict.plain", {"number": 2})
+    host("picky", topics="picky.*", unfit="letter")
+    cluster.publish("picky.class", Cancellation(1))
+    cluster.publish("picky.list", [Cancellation(1)])
+    cluster.publish("picky.plain", {"number": 2})
     with pytest.raises(HandlerFailed, match="Cancellation"):
-        cluster.actor_named("strict").ask(Cancellation(3))
-    assert notes(cluster, "strict") == []
-    assert "Cancellation" in letters(cluster, "strict.class")[0].reason
-    assert "[Cancellation]" in letters(cluster, "strict.list")[0].reason
-    assert "fits 2" in letters(cluster, "strict.plain")[0].reason
+        cluster.actor_named("picky").ask(Cancellation(3))
+    assert notes(cluster, "picky") == []
+    assert "Cancellation" in letters(cluster, "picky.class")[0].reason
+    assert "[Cancellation]" in letters(cluster, "picky.list")[0].reason
+    assert "fits 2" in letters(cluster, "picky.plain")[0].reason
 
 
 def test_tells_that_can_never_succeed_become_dead_letters(cluster, host):
@@ -229,8 +213,6 @@ def test_tells_that_can_never_succeed_become_dead_letters(cluster, host):
         actor.node.tell(Publish("coterie.state", 1))
         actor.node.tell(Publish("large", bytes(2 << 20)))
         actor.node.tell(Publish("object", object()))
-        with pytest.raises(InvalidRequest, match="nobody has registered"):
-            actor.node.actor_named("late").ask(None)
 
     host("mourner", Mourner, topics="dead-letters")
     host("careless", received=send)

@@ -4,7 +4,6 @@ import pytest
 
 from coterie import Cluster
 from tests.support.processes.scripts import run_script
-from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.long
 
@@ -19,15 +18,23 @@ cluster = Cluster(node_id="n1", bootstrap=True, data_dir=directory, request_time
 def address(node, cls):
     return node.actor_named(cls.__name__, cls, key="k" if each == "key" else None)
 
-async def crash():
+async def crash_unless_done(task):
     await asyncio.sleep(0.5)
-    os._exit(9)
+    if not task.done():
+        os._exit(9)
+
+def crash_six_times():
+    with open(f"{directory}-crashes", "a") as crashes:
+        if crashes.tell() < 6:
+            os.write(crashes.fileno(), b".")
+            os._exit(9)
 
 @cluster.actor(name="Cart", each=each)
 class Cart(AsyncClusterActor[list[str]]):
     async def buy(self) -> None:
-        other = crash() if culprit == "caller" else address(self.node, Price).ask(Price.get)
-        outcomes = await asyncio.gather(address(self.node, Stock).ask(Stock.take), other, return_exceptions=True)
+        taking = asyncio.ensure_future(address(self.node, Stock).ask(Stock.take))
+        other = crash_unless_done(taking) if culprit == "caller" else address(self.node, Price).ask(Price.get)
+        outcomes = await asyncio.gather(taking, other, return_exceptions=True)
         self.state += [type(outcome).__name__ for outcome in outcomes]
 
     async def outcomes(self) -> list[str]:
@@ -48,7 +55,7 @@ class Stock(AsyncClusterActor[int]):
         await asyncio.sleep(2.5)
         if culprit == "callee":
             await address(self.node, Price).ask(Price.get)
-            os._exit(9)
+            crash_six_times()
         self.state += 1
 
     async def count(self) -> int:
@@ -77,12 +84,11 @@ def output_of_survivor(*arguments):
 
 @pytest.mark.parametrize("each", ["cluster", "key"])
 def test_a_caller_that_kills_its_process_beside_an_ask_does_not_fail_its_callee(cluster, tmp_path, each):
-    assert output_of_survivor(tmp_path, each, "caller") == "[] 1"
-    (letter,) = eventually(lambda: cluster.dead_letters().letters)
-    assert "the process ended or lost its turn at 'coterie.actor/Cart'" in letter.reason
+    assert output_of_survivor(tmp_path, each, "caller") == "['NoneType', 'NoneType'] 1"
+    assert not cluster.dead_letters().letters
 
 
 @pytest.mark.parametrize("each", ["cluster", "key"])
 def test_a_caller_with_one_of_two_answers_does_not_hold_up_its_deadly_callee(cluster, tmp_path, each):
-    assert output_of_survivor(tmp_path, each, "callee") == "['HandlerFailed', 'int'] 0"
+    assert output_of_survivor(tmp_path, each, "callee") == "['NoneType', 'int'] 1"
     assert not cluster.dead_letters().letters

@@ -9,7 +9,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from coterie import AsyncClusterActor, Cluster, ClusterActor, HandlerFailed
+from coterie import AsyncClusterActor, Cluster, ClusterActor, DeadlineExceeded, HandlerFailed, RejectRecord
 from coterie.actors.tracing import TRACING
 from coterie.transport.logs import backlog
 from tests.support.waiting import TIMEOUT, eventually
@@ -40,7 +40,10 @@ class Order(ClusterActor[int]):
         assert self.record.attempt > 1
 
     def check_with(self, name: str, key: str) -> None:
-        self.node.actor_named(name, Order, key=key).using(timeout=0.01).ask(Order.check, "price")
+        try:
+            self.node.actor_named(name, Order, key=key).using(timeout=0.01).ask(Order.check, "price")
+        except DeadlineExceeded as error:
+            raise RejectRecord(str(error)) from None
 
 
 class AsyncOrder(AsyncClusterActor[int]):
@@ -85,7 +88,7 @@ def test_each_bug_of_a_method_has_one_traceback(process, start, caplog, key):
 @pytest.mark.parametrize("cls", [Order, AsyncOrder])
 def test_each_bug_of_a_step_has_a_traceback(process, start, caplog, cls):
     with process() as cluster:
-        name = start(cluster, "ada", cls, finish=True, backoff="1h").name
+        name = start(cluster, "ada", cls, backoff="1h").name
         for field in READERS:
             cluster.actor_named(name, cls, key=field).tell(cls.ship, field)
             (line,) = eventually(lambda field=field: lines(caplog, f"ship() of the key {field!r}"))
@@ -103,18 +106,17 @@ def test_one_bug_on_many_keys_names_some_and_hides_no_other(process, start, capl
     assert "further keys" in found[19].getMessage()
 
 
-def test_a_repeated_effect_names_each_key(process, start, caplog):
+def test_a_changed_path_names_each_key(process, start, caplog):
     with process() as cluster:
-        name = start(cluster, "ada", finish=True).name
+        name = start(cluster, "ada").name
         for key in ("ada", "bob"):
-            cluster.actor_named(name, Order, key=key).ask(Order.pay)
-    ada, bob = lines(caplog, "may have repeated an effect")
-    assert "the key 'ada'" in ada.getMessage() and "the key 'bob'" in bob.getMessage()
+            cluster.actor_named(name, Order, key=key).tell(Order.pay)
+            eventually(lambda key=key: [each for each in lines(caplog, "has left the path") if f"the key {key!r}" in each.getMessage()])
 
 
 def test_an_actor_that_asks_a_stuck_key_learns_the_remedy(process, start):
     with process() as cluster:
-        ada = start(cluster, "ada", finish=True, backoff="1h")
+        ada = start(cluster, "ada", backoff="1h")
         ada.tell(Order.ship, "price")
         cluster.register(Order, name="asker")
         with pytest.raises(HandlerFailed, match="`coterie actors retry`"):
@@ -151,7 +153,7 @@ def spans(monkeypatch):
 @pytest.mark.parametrize(("cls", "settings"), [(Order, {}), (AsyncOrder, {"trace_keys": True})])
 def test_a_span_has_the_method_and_the_exception(process, start, spans, cls, settings):
     with process(**settings) as cluster:
-        order = start(cluster, "ada", cls, finish=True, backoff="1h")
+        order = start(cluster, "ada", cls, backoff="1h")
         order.tell(cls.ship, "price")
         (call,) = spans(f"actor {order.name}")
     assert [call.attributes.get(f"coterie.{name}") for name in ("method", "attempt", "key")] == ["ship", 1, "ada" if settings else None]
@@ -163,7 +165,7 @@ def test_a_span_has_the_method_and_the_exception(process, start, spans, cls, set
 @pytest.mark.parametrize("key", ["ada", None])
 def test_a_reload_ends_the_pause_of_a_repaired_message(process, start, monkeypatch, key):
     with process() as cluster:
-        order = start(cluster, key, finish=True, backoff="1h")
+        order = start(cluster, key, backoff="1h")
         order.tell(Order.ship, "price")
         eventually(
             lambda: any(
@@ -172,21 +174,21 @@ def test_a_reload_ends_the_pause_of_a_repaired_message(process, start, monkeypat
         )
     monkeypatch.setitem(READERS, "price", lambda: None)
     with process() as cluster:
-        assert start(cluster, key, finish=True, backoff="1h").ask(Order.ship, "price") is None
+        assert start(cluster, key, backoff="1h").ask(Order.ship, "price") is None
 
 
 def test_a_reload_repeats_no_step_that_waits_for_an_operator(process, start, monkeypatch):
     mails = []
     monkeypatch.setitem(READERS, "mail", lambda: mails.append(1) or object())
     with process() as cluster:
-        ada = start(cluster, "ada", finish=True, backoff="1h")
+        ada = start(cluster, "ada", backoff="1h")
         ada.tell(Order.ship, "mail")
         cluster.actor_named(ada.name, Order, key="bob").tell(Order.ship, "price")
         show = cluster.actor_operator(ada.name).show
         eventually(lambda: show(key="ada").get("needsRetry") and show(key="bob").get("retryAt"))
     monkeypatch.setitem(READERS, "price", lambda: None)
     with process() as cluster:
-        start(cluster, "bob", finish=True, backoff="1h").ask(Order.ship, "price")
+        start(cluster, "bob", backoff="1h").ask(Order.ship, "price")
     assert mails == [1]
 
 
@@ -200,7 +202,7 @@ def test_a_stop_names_the_step_that_it_waits_for(process, start, monkeypatch, ca
 
     monkeypatch.setitem(READERS, "slow", slow)
     with process() as cluster:
-        start(cluster, key, finish=True, grace=45).tell(Order.ship, "slow")
+        start(cluster, key, grace=45).tell(Order.ship, "slow")
         assert began.wait(TIMEOUT)
     (line,) = lines(caplog, "waits up to")
     assert f"grace=45 s for the step 'read' in ship(){f' of the key {key!r}' if key else ''};" in line.getMessage()

@@ -43,7 +43,7 @@ def test_a_deleted_key_is_not_billed_again(cluster, run, sender, erase):
     charges = []
     began = threading.Event()
     name = f"deleted-{sender}-{erase}"
-    run(Subscription, name, each="key", args=(charge,), finish=True, backoff=600)
+    run(Subscription, name, each="key", args=(charge,), backoff=600)
     ada = cluster.actor_named(name, Subscription, key="ada")
     if sender == "actor":
         reply = cluster.actor_named(name, Subscription, key="bob").submit(Subscription.bill_other, name)

@@ -7,7 +7,7 @@ from contextvars import ContextVar
 
 import pytest
 
-from coterie import AsyncClusterActor, ClusterActor
+from coterie import AsyncClusterActor, ClusterActor, RejectRecord
 from coterie.durable.turns import key_worker
 from tests.support.actors import letters
 from tests.support.waiting import TIMEOUT, eventually
@@ -55,14 +55,14 @@ class Failing(ClusterActor[None]):
 
     def work(self) -> None:
         self.attempts.put(self.record.attempt)
-        raise ConnectionError("the database is down")
+        raise ConnectionError("the database is down") if self.record.attempt == 1 else RejectRecord("it is gone")
 
 
 @pytest.mark.parametrize("key", [None, "k"])
 def test_the_attempts_and_the_pause_of_a_message_outlast_its_process(cluster, run, key):
     attempts = queue.Queue()
     name = f"failing-{key}"
-    options = {"each": key and "key", "args": (attempts,), "retries": 1, "backoff": 2}
+    options = {"each": key and "key", "args": (attempts,), "backoff": 4}
     first = run(Failing, name, **options)
     cluster.actor_named(name, Failing, key=key).tell(Failing.work)
     assert attempts.get(timeout=TIMEOUT) == 1

@@ -39,7 +39,7 @@ class Cart(ClusterActor[str]):
 def shop(request, cluster, run):
     charges = []
     name = request.node.name.replace("[", "-").rstrip("]")
-    options = {"each": "key", "args": (charges,), "finish": True}
+    options = {"each": "key", "args": (charges,)}
     with LocalActors() as actors:
         if request.param == "local":
             actors.register(Cart, name=name, **options)
@@ -74,21 +74,8 @@ def test_a_full_key_can_delete_itself(shop):
 
 def test_a_state_that_a_deploy_has_enlarged_takes_orders_until_its_own_margin():
     charges = []
-    cart = LocalActor(Cart, "x" * (LIMIT + (1 << 20) - MARGIN), args=(charges,), finish=True)
+    cart = LocalActor(Cart, "x" * (LIMIT + (1 << 20) - MARGIN), args=(charges,))
     cart.ask(Cart.buy)
     with pytest.raises(StateFull):
         cart.ask(Cart.buy)
     assert charges == [1]
-
-
-class Recent(ClusterActor[list[str]]):
-    def add(self, size: int) -> None:
-        self.state = [*self.state, self.node.step("fetch", lambda: "x" * size)][-2:]
-
-
-@pytest.mark.parametrize("sizes", [[500_000, 560_000], []], ids=["enters the margin", "is in the margin"])
-def test_a_list_without_finish_can_trim_itself_after_its_step(sizes):
-    recent = LocalActor(Recent, [] if sizes else ["x", "x" * LIMIT])
-    for size in [*sizes, 2, 3]:
-        recent.ask(Recent.add, size)
-    assert recent.state == ["xx", "xxx"]

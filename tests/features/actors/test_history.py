@@ -5,7 +5,7 @@ import threading
 
 import pytest
 
-from coterie import ClusterActor, HandlerFailed, InvalidRequest, Rows
+from coterie import AsyncClusterActor, ClusterActor, Deadlock, HandlerFailed, InvalidRequest, RejectRecord, Rows
 from coterie.node.operations.actor_calls import call
 from coterie.state.durable import history_queries
 from coterie.testing import LocalCluster
@@ -29,17 +29,13 @@ class Account(ClusterActor[int]):
         self.state += cents
         return self.state
 
-    def bill(self, renames: bool = False) -> None:
-        self.node.step("pay" if renames and not OUTAGES else "charge", lambda: "receipt-1")
+    def bill(self) -> None:
+        self.node.step("charge", lambda: "receipt-1")
         self.node.step("mail", mail)
 
-    def insist(self, charges: bool) -> None:
-        if charges:
-            self.node.step("charge", lambda: 1)
-        try:
-            self.node.step("mail", mail)
-        except ConnectionError:
-            self.node.step("mail", mail)
+    def bill_and_ask(self, name: str, key: str | None) -> None:
+        self.bill()
+        self.node.actor_named(name, Account, key=key).ask(Account.add, 1)
 
     def send(self, name: str, key: str) -> None:
         other = self.node.actor_named(name, Account, key=key)
@@ -49,7 +45,7 @@ class Account(ClusterActor[int]):
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):
-    with LocalCluster(1, directory=tmp_path_factory.mktemp("history"), request_timeout=TIMEOUT) as cluster:
+    with LocalCluster(1, directory=tmp_path_factory.mktemp("history"), repl_attempts=2, request_timeout=TIMEOUT) as cluster:
         yield cluster["n1"]
 
 
@@ -74,7 +70,7 @@ def fields(items, *names):
 
 @pytest.mark.parametrize("key", ["ada", None])
 def test_a_record_has_the_call_its_attempts_and_its_steps(start, key):
-    ada, operator = start(key, finish=True)
+    ada, operator = start(key)
     ada.using(message_id="order-7").ask(Account.add, 5, "x" * 5000)
     OUTAGES[:] = ["still down", "down"]
     ada.ask(Account.bill)
@@ -117,8 +113,8 @@ def run(node, *arguments):
 
 
 @pytest.mark.parametrize("key", ["ada", None])
-def test_without_a_history_only_a_repeated_effect_is_recorded(start, node, key):
-    ada, operator = start(key, history=None, finish=True)
+def test_without_a_history_only_repeated_and_half_done_work_is_recorded(start, node, key):
+    ada, operator = start(key, history=None)
     ada.ask(Account.bill)
     assert operator.history()["records"] == [] and 'history="7d"' in operator.history()["notice"]
     OUTAGES[:] = ["secret"]
@@ -127,21 +123,29 @@ def test_without_a_history_only_a_repeated_effect_is_recorded(start, node, key):
     assert retried["findings"] == ["the step 'mail' began 2 times, after ConnectionError"] and "secret" not in str(retried)
     assert not any(f"history {ada.name} " in each for each in node.status().warnings)
     OUTAGES[:] = ["secret"]
-    ada.using(message_id="secret").ask(Account.bill, True)
+    with pytest.raises(Deadlock):
+        ada.using(message_id="secret").ask(Account.bill_and_ask, ada.name, key)
     (record,) = operator.history(warned=True)["records"]
     assert operator.history(suspect=True, contains="began 2 times")["records"] == [record, retried]
     assert record["key"] == key and "the step 'charge'" in record["findings"][0]
-    assert fields(record["attempts"], "error") == [("ConnectionError",), (None,)]
+    assert fields(record["attempts"], "error") == [("ConnectionError",), ("Deadlock",)]
     assert "secret" not in str(record) and "receipt" not in str(record)
     eventually(lambda: any(f"coterie actors history {ada.name} --warned" in each for each in node.status().warnings))
 
 
+class AsyncAccount(AsyncClusterActor[int]):
+    async def bill(self, charges: bool) -> None:
+        if charges:
+            await self.node.step("charge", lambda: 1)
+        await self.node.step("mail", mail)
+
+
 @pytest.mark.parametrize("history", ["7d", None])
 @pytest.mark.parametrize("charges", [True, False])
-def test_a_step_that_its_method_tries_again_is_suspect(start, history, charges):
-    ada, operator = start(history=history)
+def test_a_step_that_is_tried_again_within_one_attempt_is_suspect(start, history, charges):
+    ada, operator = start(cls=AsyncAccount, history=history)
     OUTAGES[:] = ["down"]
-    ada.ask(Account.insist, charges)
+    ada.ask(AsyncAccount.bill, charges)
     assert fields(records(operator, suspect=True), "findings") == [(["the step 'mail' began 2 times, after ConnectionError"],)]
 
 
@@ -206,14 +210,15 @@ class Mailer(ClusterActor[int]):
         self.node.actor_named(name, Mailer, key="post").tell(Mailer.deliver, address, self.key)
 
     def deliver(self, address: str, sender: str) -> None:
-        mail()
+        if OUTAGES:
+            raise RejectRecord(OUTAGES.pop())
         self.node.step(f"notify {sender}", str)
         self.state += 1
 
 
 @pytest.mark.parametrize("erases_first", [False, True])
 def test_an_erasure_reaches_the_requeue_of_a_message_from_its_key(start, erases_first):
-    grace, operator = start("grace", Mailer, retries=0)
+    grace, operator = start("grace", Mailer)
     OUTAGES[:] = ["down"]
     grace.ask(Mailer.order, grace.name, "Elm Street")
     eventually(lambda: records(operator, outcome="letter"))
@@ -267,7 +272,7 @@ def test_changes_of_operators_are_recorded_and_records_outlast_their_key(start, 
 
 @pytest.mark.parametrize("key", ["ada", None])
 def test_skips_cancels_and_requeues_have_records(start, node, key):
-    ada, operator = start(key, finish=True, backoff="1h")
+    ada, operator = start(key, backoff="1h")
     OUTAGES[:] = ["down"]
     ada.using(message_id="first").tell(Account.bill)
     ada.using(message_id="second").tell(Account.add, 1)
@@ -290,7 +295,7 @@ class Reader(ClusterActor[int]):
 
 
 def test_records_of_a_topic_and_their_dead_letters_are_recorded(start, node):
-    _, operator = start(None, Reader, topics="numbers", retries=1)
+    _, operator = start(None, Reader, topics="numbers", strict=False)
     node.publish_many("numbers", [0, 3])
     eventually(lambda: len(records(operator)) == 2)
     found = [(each["outcome"], each["sender"]["name"], each["arguments"]["text"], len(each["attempts"])) for each in records(operator)]

@@ -71,7 +71,7 @@ def node(disk, tmp_path):
     SEEN.clear()
     with LocalCluster(1, directory=tmp_path, request_timeout=TIMEOUT, disk_reserve=RESERVE, trailing_bytes=1 << 20) as cluster:
         node = cluster["n1"]
-        node.register(Meter, name="meter", each="key", strict=True, history="1h")
+        node.register(Meter, name="meter", each="key", history="1h")
         node.register(Ledger, name="ledger", each="key")
         node.register(Clock, name="clock", each="key", backoff=0.5)
         yield node

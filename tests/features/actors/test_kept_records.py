@@ -66,7 +66,7 @@ class Hosts:
 
         waiting = self.places()
         if self._kind == "actor":
-            self.nodes[name].register(Ledger, name="ledger", topics="orders.*", start=start)
+            self.nodes[name].register(Ledger, name="ledger", topics="orders.*", start_at=start)
         else:
             self.nodes[name].on("orders.*", each="cluster", name="ledger", start=start)(book)
         eventually(lambda: self.places() > waiting)

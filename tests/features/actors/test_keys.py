@@ -98,7 +98,7 @@ def test_the_messages_of_a_key_keep_their_order_and_have_numbers_of_their_own(cl
 
 def test_a_slow_key_and_a_failing_one_hold_up_no_other(cluster, run):
     gate = threading.Event()
-    run(Cart, "independent", each="key", args=("", gate), concurrency=2, retries=1, backoff="1h")
+    run(Cart, "independent", each="key", args=("", gate), concurrency=2, backoff="1h")
     slow, failing, healthy = (cluster.actor_named("independent", Cart, key=key) for key in ("slow", "failing", "healthy"))
     first = slow.submit(Cart.add, "book")
     waiting = slow.submit(Cart.wait)
@@ -146,7 +146,7 @@ def test_a_dead_letter_names_its_key_and_returns_there(cluster, run):
         def fail(self) -> None:
             self.state.skus.append("mended")
 
-    host = run(Cart, "letters", each="key")
+    host = run(Cart, "letters", each="key", strict=False)
     cart = cluster.actor_named("letters", Cart, key="ada")
     cart.tell(Cart.fail)
     assert cart.ask(Cart.add, "book") == 1

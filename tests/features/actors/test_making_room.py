@@ -55,7 +55,7 @@ def disk(monkeypatch):
 @pytest.fixture
 def node(disk, tmp_path):
     with LocalCluster(1, directory=tmp_path, request_timeout=TIMEOUT, disk_reserve=RESERVE, trailing_bytes=1 << 20) as cluster:
-        cluster["n1"].register(Meter, name="meter", each="key", strict=True)
+        cluster["n1"].register(Meter, name="meter", each="key")
         yield cluster["n1"]
 
 

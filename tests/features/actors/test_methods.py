@@ -129,7 +129,7 @@ def test_an_option_among_the_arguments_names_its_remedy(cluster):
 
 
 def test_an_unknown_method_fails_and_its_letter_can_be_requeued(cluster, run):
-    host = run(Other, "deploy")
+    host = run(Other, "deploy", unfit="letter")
     with pytest.raises(HandlerFailed, match="no method 'divide'"):
         cluster.actor_named("deploy").ask(Stock.divide, 1)
     cluster.actor_named("deploy").tell(Stock.pass_on, "receiver")
@@ -170,7 +170,7 @@ def test_a_task_commits_with_its_message(config, cluster, caplog):
         charged.put(order)
         return order
 
-    @app.actor(name="orders", retries=2, backoff="10ms")
+    @app.actor(name="orders", strict=False, backoff="10ms")
     class Orders(ClusterActor[int]):
         def place(self, order: int, fails: bool = False) -> str:
             task = self.node.enqueue(charge.using(key="one"), order)
@@ -269,7 +269,7 @@ def test_names_are_any_text_a_number_or_a_uuid(cluster, run, name):
 
 
 @pytest.mark.parametrize(
-    ("options", "text"), [({"retries": -1}, "whole number"), ({"backoff": "soon"}, "backoff"), ({"timeout": 1}, "AsyncClusterActor")]
+    ("options", "text"), [({"strict": "yes"}, "strict"), ({"backoff": "soon"}, "backoff"), ({"timeout": 1}, "AsyncClusterActor")]
 )
 def test_wrong_options_are_refused(cluster, options, text):
     with pytest.raises(InvalidRequest, match=text):

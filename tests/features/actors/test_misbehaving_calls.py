@@ -25,7 +25,7 @@ class AsyncQuitter(AsyncClusterActor[int]):
 @pytest.mark.parametrize("key", [None, "ada"])
 def test_a_generator_exit_fails_its_message_like_any_error(cluster, run, cls, key):
     name = f"{cls.__name__}-{key}"
-    run(cls, name, **({"each": "key"} if key else {}))
+    run(cls, name, strict=False, **({"each": "key"} if key else {}))
     address = cluster.actor_named(name, cls, key=key)
     address.tell(cls.quit)
     with pytest.raises(HandlerFailed, match="GeneratorExit"):

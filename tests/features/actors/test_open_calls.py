@@ -1,6 +1,5 @@
 """Operators find the calls that run, fail or are slow, without knowing their keys."""
 
-import math
 import threading
 import time
 
@@ -51,7 +50,7 @@ def read(node, route, actor, **query):
 @pytest.mark.parametrize("key", ["ada", None])
 def test_a_failed_step_is_not_running_and_has_a_traceback_without_values(node, key):
     name = f"failing-{key}"
-    node.register(Account, name=name, each=key and "key", finish=True, backoff=600)
+    node.register(Account, name=name, each=key and "key", backoff=600)
     node.actor_named(name, Account, key=key).tell(Account.pay, "card-4242")
     (stuck,) = eventually(lambda: [each for each in read(node, "actor-calls", name)["calls"] if each["retryAt"]])
     assert (stuck["key"], stuck["method"], stuck["node"]) == (key, "pay", None)
@@ -65,7 +64,7 @@ def test_a_failed_step_is_not_running_and_has_a_traceback_without_values(node, k
 
 
 def test_the_oldest_calls_come_first_and_stuck_ones_hide_no_running_one(node):
-    node.register(Account, name="mixed", each="key", retries=5, backoff=600)
+    node.register(Account, name="mixed", each="key", backoff=600)
     for key in "cba":
         node.actor_named("mixed", Account, key=key).tell(Account.check, "")
         eventually(lambda key=key: any(each["traceback"] for each in read(node, "actor-calls", "mixed", key=key)["calls"]))
@@ -103,7 +102,7 @@ def test_a_search_finds_the_mailbox_in_which_a_message_waits(node, monkeypatch, 
         return [each["key"] for each in page["calls"]], page["sampled"]
 
     name = f"waiting-{key}-{is_paused}"
-    node.register(Account, name=name, each=key and "key", finish=True, backoff=600, history="1h")
+    node.register(Account, name=name, each=key and "key", backoff=600, history="1h")
     account = node.actor_named(name, Account, key=key)
     account.ask(Account.add, 1)
     if is_paused:
@@ -127,13 +126,11 @@ class Patient(ClusterActor[int]):
 @pytest.mark.parametrize(
     ("options", "limits", "attempts_left"),
     [
-        ({"retries": 4}, {}, 4),
-        ({"retries": math.inf}, {}, None),
-        ({"finish": True}, {}, None),
-        ({"finish": True}, {"give_up_after": 7200}, None),
-        ({"strict": True}, {}, None),
-        ({"strict": True}, {"attempts": 3}, 2),
-        ({"strict": True}, {"attempts": 3, "give_up_after": 7200}, 2),
+        ({}, {}, None),
+        ({}, {"give_up_after": 7200}, None),
+        ({}, {"attempts": 3}, 2),
+        ({}, {"attempts": 3, "give_up_after": 7200}, 2),
+        ({"strict": False}, {}, None),
     ],
 )
 def test_a_stuck_call_says_when_it_gives_up(node, tmp_path, key, options, limits, attempts_left):
@@ -147,3 +144,13 @@ def test_a_stuck_call_says_when_it_gives_up(node, tmp_path, key, options, limits
         assert sent - 1 <= call["givesUp"]["at"] - 7200 <= time.time() + 1
     else:
         assert call["givesUp"]["at"] is None
+
+
+@pytest.mark.parametrize("key", ["ada", None])
+@pytest.mark.parametrize(("strict", "attempts_left"), [(True, None), (False, 9)])
+def test_a_stuck_call_without_work_says_when_it_steps_aside(node, tmp_path, key, strict, attempts_left):
+    name = tmp_path.name
+    node.register(Account, name=name, each=key and "key", backoff=600, strict=strict)
+    node.actor_named(name, Account, key=key).tell(Account.check, "visa")
+    [call] = eventually(lambda: [each for each in read(node, "actor-calls", name)["calls"] if each["retryAt"]])
+    assert call["givesUp"] == {"attemptsLeft": attempts_left, "at": None}

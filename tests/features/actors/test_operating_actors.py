@@ -46,7 +46,7 @@ class Billing(ClusterActor[Ledger]):
 
 @pytest.fixture
 def cluster() -> Iterator[LocalCluster]:
-    with LocalCluster(3, repl_attempts=0) as made:
+    with LocalCluster(3) as made:
         made["n2"].ref.ask(RegisterHandler(Billing, name="billing", topics="orders.*"))
         assert made["n1"].actor_named("billing").ask(5) == 5
         yield made
@@ -207,7 +207,7 @@ def test_the_role_read_sees_no_state_message_or_reply(tmp_path: Path) -> None:
     for name, text in (("auth", line_of("read", token)), ("token", token)):
         (tmp_path / name).touch(0o600)
         (tmp_path / name).write_text(text + "\n")
-    with LocalCluster(1, client_addr="127.0.0.1:0", secret=secret, auth_file=tmp_path / "auth", repl_attempts=0) as cluster:
+    with LocalCluster(1, client_addr="127.0.0.1:0", secret=secret, auth_file=tmp_path / "auth") as cluster:
         node = cluster["n1"]
         node.ref.ask(RegisterHandler(Billing, name="billing"))
         node.ref.ask(RegisterHandler(Broken, name="broken"))

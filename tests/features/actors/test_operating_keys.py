@@ -14,7 +14,8 @@ import pydantic
 import pytest
 
 from coterie import ActorStatus, Cluster, ClusterActor, Config, DeadlineExceeded, RejectRecord
-from coterie.state.durable.commands import NO_STATE, ChangeKey
+from coterie.state.durable.commands import ChangeKey
+from coterie.state.durable.messages import NO_STATE
 from coterie.state.messages import request
 from coterie.testing import LocalCluster, LocalNode
 from coterie.transport.tokens import line_of, new_token
@@ -60,7 +61,7 @@ class Cart(ClusterActor[Basket]):
 
 @pytest.fixture
 def node() -> Iterator[LocalNode]:
-    with LocalCluster(1, repl_attempts=0, repl_retry="50ms", request_timeout=TIMEOUT) as cluster:
+    with LocalCluster(1, repl_retry="50ms", request_timeout=TIMEOUT) as cluster:
         cluster["n1"].register(Cart, name="cart", each="key")
         yield cluster["n1"]
 
@@ -252,7 +253,7 @@ def test_the_role_read_sees_no_key(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     (tmp_path / "token").touch(0o600)
     (tmp_path / "token").write_text(token)
     secret = new_token()
-    with LocalCluster(1, auth_file=tmp_path / "auth", secret=secret, repl_attempts=0) as cluster:
+    with LocalCluster(1, auth_file=tmp_path / "auth", secret=secret) as cluster:
         node = cluster["n1"]
         node.register(Cart, name="cart", each="key")
         cart(node, "private 1").tell(Cart.pay)
@@ -296,7 +297,7 @@ class Buyer(ClusterActor[None]):
         self.node.actor_named("slow", Cart, key=ODD).ask(Cart.wait)
 
 
-@pytest.mark.parametrize("key", [None, "ada"], ids=["named", "key"])
+@pytest.mark.parametrize("key", [None, "zoe"], ids=["named", "key"])  # No random id of the status can contain this key.
 def test_a_long_ask_names_its_callee_and_only_the_callee_hangs(node: LocalNode, monkeypatch: pytest.MonkeyPatch, key: str | None) -> None:
     for constant in ("reports.HUNG", "reports.STALLED_AFTER", "key_queries.HUNG"):
         monkeypatch.setattr(f"coterie.state.durable.{constant}", 0)
@@ -309,7 +310,7 @@ def test_a_long_ask_names_its_callee_and_only_the_callee_hangs(node: LocalNode, 
         found = eventually(lambda: (found := row(node, "buyer")).waits_for and found)
         assert (found.problems, found.waits_for, found.asking_keys) == (("asking",), ("slow",), 1 if key else None)
         assert row(node, "slow").problems == ("hung_keys",)
-        assert "ada" not in (status := call(node, "status")[1]) and "a b&c" not in status
+        assert "zoe" not in (status := call(node, "status")[1]) and "a b&c" not in status
         assert ("1 key waits for slow" if key else "buyer waits for slow") in " ".join(run(node, "actors", "--output", "table").split())
 
         (warning,) = [each for each in node.status().warnings if "for the actor 'slow'" in each]

@@ -25,7 +25,7 @@ def test_each_command_can_be_the_first_use_of_a_decorated_class(tmp_path):
     with Cluster(data_dir=tmp_path, worker=False, **SETTINGS) as cluster:
 
         def operator(name: str):
-            cluster.actor(name=name, each="key", finish=True)(Chat)
+            cluster.actor(name=name, each="key")(Chat)
             return cluster.actor_operator(name, timeout="60s")
 
         assert operator("retry").retry()["retried"] == 0

@@ -9,7 +9,7 @@ import pytest
 
 from coterie import ActorOperator, ClusterActor, InvalidRequest, Overloaded, Rows
 from coterie.node.operations.actor_calls import Call
-from coterie.state.durable.commands import Shelf
+from coterie.state.durable.row_values import Shelf
 from coterie.testing import LocalCluster
 from coterie.transport.escaping import as_argument
 from tests.support.processes.commands import clusterctl
@@ -167,12 +167,12 @@ def test_files_and_callers_that_know_no_rows_lose_none(operator):
     old = '{"key":"ada","state":7,"timers":[]}\n'
     with pytest.raises(InvalidRequest, match=r"'ada'.*drop_rows"):
         operator.import_keys([old], overwrite=True)
-    of_090 = (
+    calls = (
         Call("import-keys", {"data": base64.b64encode(old.encode()).decode(), "overwrite": True}),
         Call("actor-keys", {"whole": "true"}),
     )
-    for call in of_090:
-        with pytest.raises(InvalidRequest, match=r"have rows.*0\.10\.0"):
+    for call, remedy in zip(calls, ("dropRows", "knowsRows"), strict=True):
+        with pytest.raises(InvalidRequest, match=f"have rows.*{remedy}"):
             operator._send(call)
     operator.replace(3, key="ada")
     assert list(operator.export_keys()) == [HEAD, ROW]

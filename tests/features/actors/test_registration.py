@@ -11,7 +11,7 @@ from typing import Any
 import pykka
 import pytest
 
-from coterie import Cluster, ClusterSupervisor, Config, HandlerActor, InvalidRequest, Publish, RegisterHandler
+from coterie import Cluster, ClusterSupervisor, Config, HandlerActor, Publish, RegisterHandler
 from tests.support.waiting import TIMEOUT
 
 ANY = "127.0.0.1:0"
@@ -118,17 +118,17 @@ def test_on_stop_may_stop_the_supervisor(cluster: Cluster, config: Config) -> No
     assert not node.is_alive()
 
 
-@pytest.mark.parametrize(("topic", "start"), [("topic", "start"), ("topics", "start_at")])
-def test_all_receivers_take_both_names_of_an_option(cluster: Cluster, topic: str, start: str) -> None:
+def test_all_receivers_can_begin_with_the_oldest_record(cluster: Cluster) -> None:
     seen = queue.Queue[Any]()
-    options: dict[str, Any] = {topic: topic, start: "oldest", "each": "process"}
+    topic = "kept"
+    options: dict[str, Any] = {"topics": topic, "start_at": "oldest", "each": "process"}
 
     class Raw(HandlerActor):
         def handle_sync(self, topic: str, data: bytes) -> None:
             seen.put(data)
 
     cluster.publish(topic, 7)
-    cluster.on(name=f"function {topic}", type=int, **options)(lambda number: seen.put(-number))
+    cluster.on(topic, name=f"function {topic}", type=int, start="oldest", each="process")(lambda number: seen.put(-number))
     assert seen.get(timeout=TIMEOUT) == -7
     cluster.ref.ask(RegisterHandler(Saver.start(seen), name=f"actor {topic}", type=int, **options))
     assert seen.get(timeout=TIMEOUT) == 7
@@ -136,11 +136,13 @@ def test_all_receivers_take_both_names_of_an_option(cluster: Cluster, topic: str
     assert seen.get(timeout=TIMEOUT) == b"7"
 
 
-def test_the_two_names_of_an_option_must_agree(cluster: Cluster) -> None:
-    with pytest.raises(InvalidRequest, match="same option"):
-        cluster.on("a", topics="b")
-    with pytest.raises(InvalidRequest, match="same option"):
-        RegisterHandler(Saver, start="now", start_at="oldest")
+def test_an_option_has_one_name(cluster: Cluster) -> None:
+    for option in ("topics", "start_at"):
+        with pytest.raises(TypeError, match=option):
+            cluster.on("a", **{option: "now"})
+    for option in ("topic", "start"):
+        with pytest.raises(TypeError, match=option):
+            cluster.register(Saver, **{option: "now"})
 
 
 def test_classes_and_running_actors_of_one_name_replace_each_other(cluster: Cluster, config: Config) -> None:

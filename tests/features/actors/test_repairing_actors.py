@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import math
 import os
 import pty
 import re
@@ -168,7 +167,7 @@ def test_a_skipped_ask_of_a_named_actor_fails_its_caller(node: Cluster) -> None:
 
 def half_done(node: Cluster, name: str, key: str | None, step: str = "charge", **options: object) -> Bank:
     """Return a bank whose first message has failed after a step. Another one waits."""
-    bank = Bank(node, name, each="key" if key else None, retries=math.inf, backoff=600, **options)
+    bank = Bank(node, name, each="key" if key else None, backoff=600, **options)
     bank[key].tell(Account.bill, step)
     bank[key].tell(Account.transfer, 50)
     eventually(lambda: bank.operator.show(key=key).get("finishedSteps"))
@@ -296,7 +295,7 @@ def test_a_missing_or_empty_filter_is_refused_instead_of_meaning_all(node: Clust
 
 
 def test_a_client_cancels_the_last_message_of_a_large_mailbox(node: Cluster, config: Config) -> None:
-    bank = Bank(node, "large", finish=True)
+    bank = Bank(node, "large")
     bank["ada"].tell(Account.transfer, 1)
     for number in range(4):
         bank["ada"].using(message_id=str(number)).tell(Account.bill, "x" * 600_000)

@@ -7,7 +7,7 @@ import pytest
 
 from coterie import AsyncClusterActor, ClusterActor, InvalidRequest
 from coterie.durable.running import key_runner, named_runner
-from coterie.durable.turns import key_worker
+from coterie.durable.turns import idling, key_worker, wait_leaving
 from tests.support.waiting import TIMEOUT, eventually
 
 
@@ -35,26 +35,51 @@ class Order(ClusterActor[None]):
         return not route or self.node.actor_named(route[0][0], Order, key=route[0][1]).ask(Order.place, route[1:])
 
 
+class AsyncOrder(AsyncClusterActor[None]):
+    def __init__(self, begun):
+        super().__init__()
+        self.begun = begun
+
+    async def place(self, route: list[tuple[str, str | None]]) -> bool:
+        self.begun.append(self.key)
+        return not route or await self.node.actor_named(route[0][0], Order, key=route[0][1]).ask(Order.place, route[1:])
+
+
+def test_plain_callers_of_a_pausing_callee_leave_room_beyond_any_limit(cluster, run, monkeypatch):
+    monkeypatch.setattr(key_worker, "MIN_ASKING", 1)
+    monkeypatch.setattr(key_runner, "MAX_HELD_UP", 1)
+    is_up = threading.Event()
+    begun = []
+    run(Payment, "closed bank", args=(is_up.is_set,), backoff=0.5, max_backoff=0.5)
+    run(Order, "leaving orders", each="key", args=(begun,), concurrency=1)
+    orders = [cluster.actor_named("leaving orders", Order, key=key).using(timeout=2 * TIMEOUT) for key in range(30)]
+    placed = [order.submit(Order.place, [("closed bank", None)]) for order in orders]
+    eventually(lambda: len(set(begun)) == 30)
+    is_up.set()
+    assert all(each.get() for each in placed)
+
+
 @pytest.mark.parametrize("callee", ["key", "named", "chain"])
-def test_callers_of_a_pausing_callee_have_their_own_limit(cluster, run, monkeypatch, callee):
+def test_coroutines_that_stay_for_a_pausing_callee_have_their_own_limit(cluster, run, monkeypatch, callee):
     def place(key):
         route = [(relays, key)] * (callee == "chain") + [(bank, None if callee == "named" else key)]
-        return cluster.actor_named(orders, Order, key=key).using(timeout=TIMEOUT).submit(Order.place, route)
+        return cluster.actor_named(orders, AsyncOrder, key=key).using(timeout=TIMEOUT).submit(AsyncOrder.place, route)
 
     def warns():
         return any(repr(orders) in each and "limit of 32 calls" in each for each in cluster.status().warnings)
 
     monkeypatch.setattr(key_worker, "MIN_ASKING", 1)
     monkeypatch.setattr(key_runner, "MAX_HELD_UP", 32)
+    monkeypatch.setattr(idling, "STAY", 3600.0)
     orders, relays, bank = (f"{name}-{callee}" for name in ("orders", "relays", "bank"))
     is_up = threading.Event()
     begun = []
-    run(Payment, bank, each=None if callee == "named" else "key", args=(is_up.is_set,), finish=True, backoff=0.5)
-    run(Order, relays, each="key", args=([],), finish=True)
-    run(Order, orders, each="key", args=(begun,), finish=True, concurrency=1)
+    run(Payment, bank, each=None if callee == "named" else "key", args=(is_up.is_set,), backoff=0.5)
+    run(Order, relays, each="key", args=([],))
+    run(AsyncOrder, orders, each="key", args=(begun,), concurrency=1)
     placed = [place(str(key)) for key in range(30)]
     eventually(lambda: len(begun) == 30)
-    assert cluster.actor_named(orders, Order, key="new").using(timeout=TIMEOUT).ask(Order.place, [])
+    assert cluster.actor_named(orders, AsyncOrder, key="new").using(timeout=TIMEOUT).ask(AsyncOrder.place, [])
     assert not warns()
     placed += [place(str(key)) for key in range(30, 45)]
     eventually(warns)
@@ -67,7 +92,7 @@ def test_callers_of_a_pausing_callee_have_their_own_limit(cluster, run, monkeypa
 @pytest.mark.parametrize("key", [None, "k"])
 def test_max_backoff_caps_each_pause(cluster, run, key):
     answers = [True, False, False, False]
-    run(Payment, f"capped-{key}", each=key and "key", args=(answers.pop,), finish=True, backoff="1h", max_backoff="10ms")
+    run(Payment, f"capped-{key}", each=key and "key", args=(answers.pop,), backoff="1h", max_backoff="10ms")
     assert cluster.actor_named(f"capped-{key}", Payment, key=key).using(timeout=TIMEOUT).ask(Payment.place, [])
     assert not answers
 
@@ -95,9 +120,9 @@ class Reporting(Payment):
 def test_the_retries_of_a_key_find_the_one_healthy_process(cluster, run, method):
     name = f"sick-{method.__name__}"
     for is_up in (bool, bool, lambda: True):
-        run(Reporting, name, each="key", args=(is_up,), finish=True)
+        run(Reporting, name, each="key", args=(is_up,))
     eventually(lambda: [each.processes for each in cluster.status().actors if each.name == name] == [3])
-    run(Reporting, f"before-{name}", each="key", args=(bool,), finish=True)
+    run(Reporting, f"before-{name}", each="key", args=(bool,))
     first = name if method is Reporting.bill else f"before-{name}"
     asked = [cluster.actor_named(first, Reporting, key=key).using(timeout=TIMEOUT).submit(method, name) for key in range(15)]
     assert max(each.get() for each in asked) <= 3
@@ -120,10 +145,11 @@ def test_a_named_actor_that_keeps_failing_moves_only_if_another_process_waits(cl
             starts.append(self.is_up)
 
     monkeypatch.setattr(named_runner, "MOVE_AFTER", 0.0)
+    monkeypatch.setattr(wait_leaving, "STAY", 0.0)  # Each failed try of a coroutine then ends its attempt.
     name = f"moving-{cls.__name__}"
     starts = []
     failures = []
-    options = {"finish": True, "max_backoff": "50ms"}
+    options = {"max_backoff": "50ms"}
     run(Counted, name, args=(lambda: failures.append(1),), **options)
     asked = cluster.actor_named(name, cls).using(timeout=TIMEOUT).submit(cls.bill, name)
     eventually(lambda: len(failures) > 8)

@@ -53,7 +53,7 @@ class Plain(ClusterActor[int]):
 
 
 def notes_in(cluster, name):
-    cluster.register(Notes, name=name, each="key", finish=True, row_budget=1000)
+    cluster.register(Notes, name=name, each="key", row_budget=1000)
     return cluster.actor_named(name, Notes, key=name)
 
 

@@ -69,7 +69,7 @@ class Account(ClusterActor[int]):
 
 @pytest.fixture(scope="module")
 def accounts(cluster):
-    cluster.register(Account, name="account", each="key", finish=True)
+    cluster.register(Account, name="account", each="key")
 
 
 @pytest.fixture
@@ -329,11 +329,11 @@ def test_an_unreadable_row_lets_a_running_step_finish(cluster, run):
     with run(Account, "payer", each="key"):
         cluster.actor_named("payer", Account, key="k").ask(Account.book, "a", 5)
     bad = version(lambda stored: has_met_row.set())
-    run(bad, "payer", each="key", finish=True)
+    run(bad, "payer", each="key")
     reply = cluster.actor_named("payer", bad, key="k").submit(bad.pay)
     eventually(lambda: "can't be read" in str(cluster.actor_operator("payer").show(key="k")["reason"]))
 
-    run(version(as_payment), "payer", each="key", finish=True)
+    run(version(as_payment), "payer", each="key")
     assert (reply.get(), charges) == (5, [5])
 
 

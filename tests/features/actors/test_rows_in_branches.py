@@ -6,8 +6,9 @@ from functools import partial
 
 import pytest
 
-from coterie import AsyncClusterActor, Rows
+from coterie import AsyncClusterActor, PathChanged, Rows
 from coterie.testing import LocalActor
+from tests.support.actors import wait_for_error
 from tests.support.waiting import TIMEOUT
 
 
@@ -211,7 +212,7 @@ class Shop(AsyncClusterActor[None]):
 
 @pytest.fixture(scope="module")
 def shops(cluster):
-    cluster.register(Shop, name="shop", each="key", finish=True)
+    cluster.register(Shop, name="shop", each="key")
 
 
 @pytest.mark.parametrize("shape", ["reads first", "after a step", "nested"])
@@ -242,10 +243,12 @@ def test_slow_reads_leave_the_winner_its_time_for_other_work(cluster, shops):
     assert shop.ask(Shop.race_with_pause_after_scan) == ["tea", "rum"]
 
 
-def test_a_call_that_polls_a_row_stops_waiting_for_a_removed_step(cluster, shops):
+def test_a_call_that_polls_a_row_stops_at_a_removed_step(cluster, shops):
     shop = cluster.actor_named("shop", Shop, key="poll")
     shop.ask(Shop.fill)
-    assert shop.ask(Shop.poll_without_stored_step) == "kept"
+    shop.tell(Shop.poll_without_stored_step)
+    assert "'removed'" in wait_for_error(cluster, "shop", "has left the path")
+    cluster.actor_operator("shop").skip(key="poll")
 
 
 def test_a_local_repeat_that_polls_a_row_reports_a_removed_step():
@@ -264,6 +267,6 @@ def test_a_local_repeat_that_polls_a_row_reports_a_removed_step():
             await self.node.step("last", str)
 
     results = []
-    with LocalActor(Poller, key="k") as poller, pytest.raises(AssertionError, match="'removed'"), poller.repeat_after("last"):
+    with LocalActor(Poller, key="k") as poller, pytest.raises(PathChanged, match="'removed'"), poller.repeat_after("last"):
         poller.tell(Poller.poll)
-    assert results == ["kept", "kept"]
+    assert results == ["kept"]

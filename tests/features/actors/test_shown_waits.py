@@ -83,7 +83,7 @@ def node(cluster):
 
 def register(node, each="key", cls=Order, **options):
     name = f"order-{next(NUMBERS)}"
-    node.register(cls, name=name, each=each, **({"strict": True} | options))
+    node.register(cls, name=name, each=each, **options)
     return name
 
 
@@ -137,16 +137,15 @@ def test_an_ask_that_times_out_says_what_the_call_waits_for(node, each):
     eventually(address.waiting_for)
     with pytest.raises(DeadlineExceeded, match=r"call.* waits for the signal 'approval' until 20\d\d-"):
         address.using(timeout=1).ask(Order.count)
-    shop = node.actor_named(register(node, each, Shop, strict=False), Shop, key=key)
+    shop = node.actor_named(register(node, each, Shop), Shop, key=key)
     with pytest.raises(DeadlineExceeded, match=f"waits for the actor '{name}', which waits for the signal 'approval'"):
         shop.using(timeout=1).ask(Shop.count, name, key)
 
 
-@pytest.mark.parametrize("is_strict", [True, False], ids=["strict caller", "other caller"])
 @pytest.mark.parametrize("each", ["key", None])
-def test_waiting_calls_and_their_callers_cause_no_warning(node, each, is_strict, monkeypatch):
+def test_waiting_calls_and_their_callers_cause_no_warning(node, each, monkeypatch):
     key = each and "ada"
-    names = register(node, each), register(node, each, Shop, strict=is_strict)
+    names = register(node, each), register(node, each, Shop)
     address = node.actor_named(names[0], Order, key=key)
     address.tell(Order.confirm)
     eventually(address.waiting_for)
@@ -195,7 +194,7 @@ def test_a_caller_that_has_left_until_its_timeout_has_no_retry(node):
 def test_callers_behind_a_waiting_callee_do_not_block_other_keys(node):
     name = register(node)
     node.actor_named(name, Order, key="ada").tell(Order.place)
-    shops = register(node, cls=Shop, strict=False, concurrency=1)
+    shops = register(node, cls=Shop, concurrency=1)
     for number in range(MIN_ASKING + 8):
         node.actor_named(shops, Shop, key=number).tell(Shop.count, name, "ada")
     assert node.actor_named(shops, Shop, key="last").ask(Shop.count, name, "bob") == 0
@@ -211,7 +210,7 @@ def test_wait_for_actors_returns_once_calls_only_wait(tmp_path, each):
         name = register(node, each, Racing)
         address = node.actor_named(name, Racing, key=key).using(message_id="1")
         address.tell(Racing.race)
-        node.actor_named(register(node, each, Shop, strict=False), Shop, key=key).tell(Shop.count, name, key)
+        node.actor_named(register(node, each, Shop), Shop, key=key).tell(Shop.count, name, key)
         wait_for_actors(node)
         assert sorted(names_of(address.waiting_for())) == [("sleep", "deadline"), ("wait_for", "approval")]
         address.signal("approval", True)

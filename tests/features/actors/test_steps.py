@@ -1,11 +1,9 @@
 """A message that runs again keeps the outcomes of its asks and steps."""
 
 import asyncio
-import logging
 import queue
 import threading
-from collections import Counter
-from dataclasses import field, make_dataclass
+from dataclasses import dataclass, field, make_dataclass
 from decimal import Decimal
 from uuid import UUID, uuid4
 
@@ -14,13 +12,8 @@ import pytest
 
 from coterie import ClusterActor, DeadlineExceeded, HandlerFailed, RejectRecord
 from tests.support.actors import letters
-from tests.support.scenes import KEYS, Account, Awaiting, Money, Plain, Scene
+from tests.support.scenes import KEYS, Account, Awaiting, Money, Plain, failing
 from tests.support.waiting import TIMEOUT, eventually
-
-
-@pytest.fixture
-def scene(cluster, run, request):
-    return Scene(cluster, run, request.node.name.replace("[", "-").rstrip("]"))
 
 
 @pytest.mark.smoke
@@ -33,7 +26,8 @@ def test_a_step_and_a_uuid_outlast_retries_and_a_requeue(scene, key):
     def script(actor):
         ids.append(actor.node.uuid("payment"))
         money = actor.node.step("charge", charge, ids[-1])
-        assert mended.is_set()
+        if not mended.is_set():
+            raise ConnectionError if actor.record.attempt < 3 else RejectRecord("not yet")
         return money
 
     charges, ids, mended = [], [], threading.Event()
@@ -64,23 +58,27 @@ def test_a_requeued_record_of_a_topic_keeps_its_steps(scene):
 
 
 @KEYS
-def test_a_failed_call_lets_its_other_steps_finish(scene, key):
-    async def slow() -> int:
-        calls["slow"] += 1
-        await asyncio.sleep(0.2)
-        return 1
-
-    def shaky() -> int:
-        calls["shaky"] += 1
-        return 2 // (calls["shaky"] - 1)
-
+def test_a_failed_call_lets_its_steps_finish(scene, key):
     async def script(actor):
-        return await asyncio.gather(actor.node.step("slow", slow), actor.node.step("shaky", shaky))
+        async def slow() -> int:
+            calls.append("slow")
+            has_begun.set()
+            await asyncio.sleep(0.2)
+            return 1
 
-    calls = Counter()
+        async def shaky() -> str:
+            if actor.record.attempt == 1:
+                await has_begun.wait()
+            return bug()
+
+        has_begun = asyncio.Event()
+        return await asyncio.gather(actor.node.step("slow", slow), shaky())
+
+    calls = []
+    bug = failing(KeyError())
     scene.start(script, key)
     scene.tell()
-    assert (scene.results(), calls) == (["[1, 2]"], {"slow": 1, "shaky": 2})
+    assert (scene.results(), calls, bug.calls) == (["[1, 'done']"], ["slow"], 2)
 
 
 @KEYS
@@ -121,15 +119,15 @@ def test_a_stop_stores_the_running_step_and_begins_no_other(scene, key):
     ],
 )
 def test_a_mistake_with_a_step_names_its_remedy(scene, script, error):
-    scene.start(script)
-    with pytest.raises(HandlerFailed, match=error):
-        scene.address.ask(Plain.play)
+    scene.start(script, backoff="1h")
+    scene.tell()
+    scene.wait_for_error(error)
 
 
 def test_a_failed_step_frees_its_name_and_a_type_can_be_given(scene):
     def script(actor):
-        with pytest.raises(ZeroDivisionError):
-            actor.node.step("a", lambda: 1 / 0)
+        with pytest.raises(RejectRecord):
+            actor.node.step("a", failing(RejectRecord("declined")))
         return actor.node.step_as(Money, "a", lambda: Money(1))
 
     scene.start(script)
@@ -148,18 +146,18 @@ def test_large_results_of_many_steps_at_once_are_stored(scene):
 
 
 @KEYS
-def test_an_ask_is_recognized_by_its_meaning_in_any_order(scene, key):
+def test_an_ask_is_recognized_by_its_meaning(scene, key):
     def script(actor):
         account = scene.account(actor, "a")
         if actor.record.attempt == 1:
             raise ValueError([account.ask(Account.add, 1), account.ask(Account.add, 10), account.ask(Money(100))])
-        return [account.ask(newer(100)), account.ask(Account.add, cents=10), account.ask(Account.add, 1, "")]
+        return [account.ask(Account.add, 1, ""), account.ask(Account.add, cents=10), account.ask(newer(100))]
 
     newer = make_dataclass("Money", [("cents", int), ("tags", list[str], field(default_factory=list))])
     scene.open_bank()
     scene.start(script, key)
     scene.tell()
-    assert (scene.results(), scene.books("a")) == (["[111, 11, 1]"], [111])
+    assert (scene.results(), scene.books("a")) == (["[1, 11, 111]"], [111])
 
 
 @KEYS
@@ -189,9 +187,9 @@ def test_a_repeat_gets_its_outcomes_in_their_first_order(scene, key):
 def test_a_requeue_runs_a_failed_callee_again_unless_the_caller_has_gone_on(scene, key, refunds, books):
     def before(actor):
         if actor.key == "b":
-            actor.node.step("audit", audits.append, actor.node.uuid("audit"))
-            runs.append(actor.node.uuid("audit"))
-            assert len(runs) > 1
+            runs.append(actor.node.uuid("deposit"))
+            if len(runs) == 1:
+                raise RejectRecord("closed")
 
     def script(actor):
         scene.account(actor, "a").ask(Account.add, -100)
@@ -202,31 +200,47 @@ def test_a_requeue_runs_a_failed_callee_again_unless_the_caller_has_gone_on(scen
                 scene.account(actor, "a").ask(Account.add, 100)
             raise
 
-    audits, runs = [], []
+    runs = []
     scene.open_bank(before)
     scene.start(script, key)
     scene.tell()
     letters(scene.cluster, scene.name)
-    assert len(runs) == 1  # the retries have got the first error
-    assert ("is final" in letters(scene.cluster, scene.name)[0].reason) == refunds
+    (first,) = runs
     scene.requeue()
     eventually(lambda: len(letters(scene.cluster, scene.name)) == 2) if refunds else scene.results()
-    assert (scene.books("ab"), runs) == (books, audits * (1 if refunds else 2))
+    assert (scene.books("ab"), runs) == (books, [first] * (1 if refunds else 2))
     with pytest.raises(HandlerFailed):
         scene.cluster.actor_named(f"bank of {scene.name}", Account, key="b").using(message_id="deposit").ask(Account.add, 100)
 
 
-def test_an_unused_outcome_is_reported(scene, caplog):
+def test_a_retry_that_asks_another_key_stops_and_sends_nothing(scene):
     def script(actor):
-        scene.account(actor, uuid4()).ask(Account.add, 1)
-        assert actor.record.attempt == 2
+        payees.append(uuid4())
+        scene.account(actor, payees[-1]).ask(Account.add, 1)
+        assert actor.record.attempt > 1
 
+    payees = []
     scene.open_bank()
     scene.start(script)
     scene.tell()
-    scene.results()
-    (error,) = eventually(lambda: [each.getMessage() for each in caplog.records if each.levelno == logging.ERROR])
-    assert f"play() has ended without the outcome of the ask of add() to the actor 'bank of {scene.name}'" in error
+    assert f"the actor 'bank of {scene.name}'" in scene.wait_for_error("has left the path")
+    assert (scene.books(payees[:2]), scene.address.state().results) == ([1, 0], [])
+
+
+def test_a_retry_that_leaves_out_a_step_without_a_result_stops(scene):
+    def charge(provider):
+        charges.append(provider)
+        raise TimeoutError("the answer is lost")
+
+    def script(actor):
+        provider = "second" if charges else "first"
+        actor.node.step(f"charge at {provider}", charge, provider)
+
+    charges = []
+    scene.start(script)
+    scene.tell()
+    assert "'charge at first'" in scene.wait_for_error("has left the path")
+    assert charges == ["first"]
 
 
 def test_a_message_id_of_another_method_is_refused_within_one_call(scene):
@@ -235,9 +249,10 @@ def test_a_message_id_of_another_method_is_refused_within_one_call(scene):
         return account.ask(Account.add, 1), account.ask(Money(5))
 
     scene.open_bank()
-    scene.start(script)
-    with pytest.raises(HandlerFailed, match=r"InvalidRequest.*its own message_id"):
-        scene.address.ask(Plain.play)
+    scene.start(script, backoff="1h")
+    scene.tell()
+    scene.wait_for_error("its own message_id")
+    assert scene.books("a") == [1]
 
 
 def test_a_timer_that_has_begun_a_step_outlasts_its_cancellation(cluster, run):
@@ -251,11 +266,11 @@ def test_a_timer_that_has_begun_a_step_outlasts_its_cancellation(cluster, run):
             self.state += 1
 
     payments, mended = queue.Queue(), threading.Event()
-    first = run(Payroll, "payroll", retries=100)
+    first = run(Payroll, "payroll", max_backoff="50ms")
     eventually(payments.qsize)
     first.stop()
     mended.set()
-    run(Payroll, "payroll", retries=100)
+    run(Payroll, "payroll", max_backoff="50ms")
     assert (eventually(cluster.actor_named("payroll", Payroll).state), payments.qsize()) == (1, 1)
 
 
@@ -275,15 +290,7 @@ def test_a_question_with_a_step_stores_no_key_without_generated_values(cluster, 
         assert list(cluster.actor_keys(name)) == []
 
 
-@KEYS
-@pytest.mark.parametrize(("retries", "attempts"), [(None, 1), (1, 2)])
-def test_a_state_that_cannot_be_stored_is_retried_only_on_request(scene, key, retries, attempts):
-    scene.start(lambda actor: "x" * (1 << 20), key, retries=retries)
-    scene.tell()
-    assert [letter.attempts for letter in letters(scene.cluster, scene.name)] == [attempts]
-
-
-def test_a_late_error_is_final_if_the_caller_has_gone_on_after_its_timeout(scene):
+def test_a_requeue_does_not_repeat_an_ask_whose_timeout_a_refund_has_followed(scene):
     def before(actor):
         if actor.key == "b":
             runs.append(refunded.wait(TIMEOUT))
@@ -292,10 +299,10 @@ def test_a_late_error_is_final_if_the_caller_has_gone_on_after_its_timeout(scene
     def script(actor):
         try:
             scene.account(actor, "b").using(timeout=None if refunded.is_set() else 0.5).ask(Account.add, 100)
-        except (DeadlineExceeded, HandlerFailed):
+        except DeadlineExceeded:
             scene.account(actor, "a").ask(Account.add, 100)
             refunded.set()
-            raise
+            raise RejectRecord("refunded") from None
 
     runs, refunded = [], threading.Event()
     scene.open_bank(before)
@@ -308,7 +315,7 @@ def test_a_late_error_is_final_if_the_caller_has_gone_on_after_its_timeout(scene
 
 @KEYS
 @pytest.mark.parametrize("is_stored", [True, False])
-def test_the_wait_for_an_earlier_outcome_causes_no_timeout(scene, key, is_stored):
+def test_the_wait_for_a_removed_step_causes_no_undo(scene, key, is_stored):
     async def script(actor):
         if actor.record.attempt == 1:
             await actor.node.step("audit", int)
@@ -320,12 +327,13 @@ def test_the_wait_for_an_earlier_outcome_causes_no_timeout(scene, key, is_stored
         except TimeoutError:
             await actor.node.step("undo", calls.append, "undo")
             return "unpaid"
-        return f"paid in attempt {actor.record.attempt}"
+        return "paid"
 
     calls = []
     scene.start(script, key)
     scene.tell()
-    assert (scene.results(), calls) == (["paid in attempt 2"], ["charge"])
+    assert "'audit'" in scene.wait_for_error("has left the path")
+    assert (scene.address.state().results, calls) == ([], ["charge"] if is_stored else [])
 
 
 @KEYS
@@ -368,7 +376,7 @@ def test_each_plain_step_of_a_coroutine_has_its_own_thread(scene):
     assert scene.address.ask(Awaiting.play) == "40"
 
 
-def test_an_error_that_ends_the_call_is_not_made_final_by_the_next_in_line(scene):
+def test_an_error_that_ends_the_call_is_not_bound_by_the_next_in_line(scene):
     async def deposit(actor, limit, key):
         async with limit:
             await scene.account(actor, key).ask(Account.add, 100)
@@ -377,11 +385,15 @@ def test_an_error_that_ends_the_call_is_not_made_final_by_the_next_in_line(scene
         limit = asyncio.Semaphore(1)
         await asyncio.gather(*(deposit(actor, limit, key) for key in "abc"))
 
+    def refuse(actor):
+        if actor.key == "b" and not mended.is_set():
+            raise RejectRecord("closed")
+
     mended = threading.Event()
-    scene.open_bank(lambda actor: 1 / (actor.key != "b" or mended.is_set()))
+    scene.open_bank(refuse)
     scene.start(script)
     scene.tell()
-    assert "is final" not in letters(scene.cluster, scene.name)[0].reason
+    letters(scene.cluster, scene.name)
     mended.set()
     scene.requeue()
     eventually(lambda: len(letters(scene.cluster, scene.name)) == 2 or scene.address.state().results)
@@ -443,8 +455,7 @@ def test_a_new_field_changes_no_ask_whatever_the_types(scene):
     scene.open_bank()
     scene.start(script)
     scene.tell()
-    eventually(lambda: scene.cluster.dead_letters(topic=f"coterie.actor/{scene.name}").letters or scene.address.state().results)
-    assert (scene.books("a"), scene.address.state().results) == ([5], ["None"])
+    assert (scene.results(), scene.books("a")) == (["None"], [5])
 
 
 def test_a_step_whose_type_cannot_be_stored_does_not_run(scene):
@@ -457,3 +468,63 @@ def test_a_step_whose_type_cannot_be_stored_does_not_run(scene):
     with pytest.raises(HandlerFailed, match="has not run"):
         scene.address.ask(Plain.play)
     assert charges == []
+
+
+def warnings_of(scene):
+    return [each for each in scene.cluster.status().warnings if repr(scene.name) in each]
+
+
+def test_the_error_for_a_renamed_result_names_the_remedy(scene):
+    @dataclass
+    class Charge:
+        id: str
+
+    @dataclass
+    class Receipt:
+        id: str
+
+    def script(actor):
+        cls = Charge if actor.record.attempt == 1 else Receipt
+        actor.node.step_as(cls, "charge", cls, "17")
+        raise ConnectionError
+
+    scene.start(script)
+    scene.tell()
+    scene.wait_for_error("__former_names__")
+
+
+@KEYS
+@pytest.mark.parametrize("is_async", [False, True], ids=["plain", "async"])
+def test_stops_that_cut_a_step_off_count_as_no_crashes(scene, key, is_async):
+    def sleep():
+        runs.release()
+        may_end.wait(TIMEOUT)
+
+    def plain(actor):
+        actor.node.step("sleep", sleep)
+        return "done"
+
+    async def awaiting(actor):
+        await actor.node.step("sleep", sleep)
+        return "done"
+
+    def start():
+        return scene.start(awaiting if is_async else plain, key, grace=0.05)
+
+    runs = threading.Semaphore(0)
+    may_end = threading.Event()
+    process = start()
+    # After three crashes, only one of two keys could run at a time.
+    addresses = [scene.cluster.actor_named(scene.name, scene.cls, key=each) for each in ([key, "other"] if key else [None])]
+    for address in addresses:
+        address.tell(scene.cls.play)
+    try:
+        for stops in range(7):
+            if stops:
+                process.stop()
+                process = start()
+            assert all(runs.acquire(timeout=TIMEOUT / 2) for _ in addresses), warnings_of(scene)
+        assert warnings_of(scene) == []
+    finally:
+        may_end.set()
+    assert [eventually(lambda each=each: each.state().results) for each in addresses] == [["done"]] * len(addresses)

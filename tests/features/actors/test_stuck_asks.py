@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 import threading
 from collections.abc import Iterator
 
@@ -54,7 +53,7 @@ def _reset() -> None:
 
 
 def cart_of(node: Cluster, name: str, key: str | None):
-    node.register(Cart, name=f"{name}-{key}", each="key" if key else None, finish=True, backoff="1h")
+    node.register(Cart, name=f"{name}-{key}", each="key" if key else None, backoff="1h")
     return node.actor_named(f"{name}-{key}", Cart, key=key).using(message_id="order-1")
 
 
@@ -71,7 +70,7 @@ def test_a_stuck_ask_shows_its_error_and_keeps_its_id(node: Cluster, key: str | 
     cart = cart_of(node, "stuck", key)
     first = cart.submit(Cart.buy)
     warning = warning_about(node, cart.name)
-    assert f"coterie actors retry {cart.name}" in warning and warning.endswith("ConnectionError: the bank is down")
+    assert f"coterie actors retry {cart.name}" in warning and "ConnectionError: the bank is down (the step 'charge' is retried" in warning
     (row,) = (each for each in node.status().actors if each.name == cart.name)
     assert (row.problems, row.waiting) == (("stuck_keys" if key else "retrying",), 1)
     assert "the bank is down" in (run(node, "keys", "--stuck", cart.name) if key else run(node))
@@ -106,17 +105,7 @@ def test_a_message_that_waits_for_an_operator_says_why(node: Cluster, key: str |
     wait_for_actors(node)  # an ask that has ended leaves no error
 
 
-@pytest.mark.parametrize(("options", "count"), [({}, 1), ({"finish": True}, 0), ({"retries": 0}, 0), ({"retries": math.inf}, 0)])
-def test_a_step_warns_once_unless_its_class_has_chosen_a_rule(node: Cluster, caplog, options: dict, count: int) -> None:
-    mended.set()
-    name = "-".join(["rule", *map(str, options.values())])
-    node.register(Cart, name=name, each="key", **options)
-    for key in "ab":
-        node.actor_named(name, Cart, key=key).ask(Cart.buy)
-    assert len([text for text in caplog.messages if "can pay twice" in text and "finish=True" in text]) == count
-
-
-class StrictCart(AsyncClusterActor[int]):
+class AsyncCart(AsyncClusterActor[int]):
     async def buy(self) -> int:
         await self.node.step("charge", charge)
         self.state += 1
@@ -124,11 +113,11 @@ class StrictCart(AsyncClusterActor[int]):
 
 
 @each_kind
-def test_a_strict_coroutine_shows_as_stuck_while_it_tries_its_step_again(node: Cluster, key: str | None, caplog) -> None:
-    name = f"strict-{key}"
-    node.register(StrictCart, name=name, each="key" if key else None, strict=True, backoff=0.05, max_backoff=0.05)
-    cart = node.actor_named(name, StrictCart, key=key).using(message_id="order-1")
-    reply = cart.using(timeout=TIMEOUT).submit(StrictCart.buy)
+def test_a_coroutine_shows_as_stuck_while_it_tries_its_step_again(node: Cluster, key: str | None, caplog) -> None:
+    name = f"awaiting-{key}"
+    node.register(AsyncCart, name=name, each="key" if key else None, backoff=0.05, max_backoff=0.05)
+    cart = node.actor_named(name, AsyncCart, key=key).using(message_id="order-1")
+    reply = cart.using(timeout=TIMEOUT).submit(AsyncCart.buy)
 
     def warning() -> str:
         return "".join(str(each) for each in node.status().warnings if repr(name) in each)

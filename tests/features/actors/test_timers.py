@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from coterie import ClusterActor, HandlerFailed, InvalidRequest, PayloadTooLarge
+from coterie import ClusterActor, HandlerFailed, InvalidRequest, PayloadTooLarge, RejectRecord
 from coterie.testing import LocalActor
 from tests.support.waiting import TIMEOUT, eventually
 
@@ -32,7 +32,7 @@ class Clock(ClusterActor[list[str]]):
 
     def note(self, text: str) -> None:
         if text == "fails":
-            raise ValueError(text)
+            raise RejectRecord(text)
         self.state.append(text)
 
     def block(self) -> None:

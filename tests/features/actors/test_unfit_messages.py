@@ -1,7 +1,5 @@
 """A message that doesn't fit waits for a deploy, unless `unfit` says otherwise."""
 
-import math
-
 import pytest
 
 from coterie import ClusterActor, InvalidRequest
@@ -16,24 +14,24 @@ class Billing(ClusterActor[int]):
 
 
 def test_a_record_of_another_class_becomes_a_letter(cluster, run):
-    run(Billing, "lenient", topics="lenient.*", finish=True, unfit="letter")
+    run(Billing, "lenient", topics="lenient.*", unfit="letter")
     cluster.publish("lenient.shipped", {"parcel": 1})
     cluster.publish("lenient.created", 500)
     assert cluster.actor_named("lenient", Billing).ask(-200) == 300
     assert "doesn't fit" in eventually(lambda: cluster.dead_letters(topic="lenient.shipped").letters)[0].reason
 
 
-def test_a_tell_to_a_key_with_endless_retries_becomes_a_letter(cluster, run):
-    run(Billing, "endless", each="key", retries=math.inf, unfit="letter")
-    cluster.actor_named("endless", key="ada").tell({"parcel": 1})
-    assert cluster.actor_named("endless", Billing, key="ada").ask(5) == 5
-    assert letters(cluster, "endless")[0].attempts == 1
+def test_a_tell_to_a_key_becomes_a_letter(cluster, run):
+    run(Billing, "told", each="key", unfit="letter")
+    cluster.actor_named("told", key="ada").tell({"parcel": 1})
+    assert cluster.actor_named("told", Billing, key="ada").ask(5) == 5
+    assert letters(cluster, "told")[0].attempts == 1
 
 
 def test_the_status_names_the_option_while_a_record_waits(cluster, run):
-    run(Billing, "strict", topics="strict.*", finish=True, backoff=0.01)
-    cluster.publish("strict.shipped", {"parcel": 1})
-    assert eventually(lambda: [each for each in cluster.status().warnings if "'strict'" in each and 'unfit="letter"' in each])
+    run(Billing, "waiting", topics="waiting.*", backoff=0.01)
+    cluster.publish("waiting.shipped", {"parcel": 1})
+    assert eventually(lambda: [each for each in cluster.status().warnings if "'waiting'" in each and 'unfit="letter"' in each])
 
 
 def test_an_unknown_value_is_refused(cluster):

@@ -1,4 +1,4 @@
-"""Strict calls sleep and wait for signals on a real node, outside their process."""
+"""Calls sleep and wait for signals on a real node, outside their process."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from coterie import CallCancelled, DeadlineExceeded, GaveUp, InvalidRequest, PayloadTooLarge, TooManyWaits
-from coterie.durable.turns.strict import allowance
+from coterie.durable.turns import wait_limits
 from coterie.testing import LocalCluster
 from tests.support.waiting import TIMEOUT, eventually
 from tests.support.waiting_calls import World, order, result_of
@@ -261,6 +261,7 @@ def test_a_race_between_two_attempts_goes_to_the_earlier_outcome(aworld):
 def test_a_coroutine_stays_while_a_branch_works_outside_its_waits(aworld, worker):
     async def work(call):
         await asyncio.sleep(0.5)
+        working_runs.append(aworld.runs["ada"])
         await call.step("request")
 
     async def fail():
@@ -287,10 +288,11 @@ def test_a_coroutine_stays_while_a_branch_works_outside_its_waits(aworld, worker
         await later
         return waiting.result()
 
+    working_runs = []
     aworld.start(story)
     reply = aworld.submit()
     eventually(lambda: aworld.done == ["request"])
-    assert aworld.runs["ada"] == 1
+    assert working_runs[0] == 1
     aworld.wait_until_left()
     aworld.address().signal("go", True)
     assert reply.get() == "True"
@@ -335,7 +337,7 @@ def test_give_up_after_limits_a_wait_for(world):
 
 
 def test_the_limit_of_waits_is_a_deliberate_error_that_leaves_room_for_the_undo(world, monkeypatch):
-    monkeypatch.setattr(allowance, "MAX_ASKS", 10)
+    monkeypatch.setattr(wait_limits, "MAX_ASKS", 10)
 
     async def story(call):
         polls = undone = 0
@@ -359,7 +361,7 @@ def test_the_limit_of_waits_is_a_deliberate_error_that_leaves_room_for_the_undo(
 
 @pytest.mark.parametrize("way", ["gather", "group"])
 def test_branches_beyond_the_limit_leave_room_for_an_undo_that_no_cancel_stops(aworld, monkeypatch, way):
-    monkeypatch.setattr(allowance, "MAX_ASKS", 200)
+    monkeypatch.setattr(wait_limits, "MAX_ASKS", 200)
 
     async def story(call):
         sleeps = [call.sleep(str(number), "1d") for number in range(350)]
@@ -397,10 +399,12 @@ def test_signals_beyond_their_limits_are_refused(aworld):
         address.signal("note", "x" * 65_000)
 
 
-def test_a_class_without_strict_is_told_what_it_lacks(world):
-    world.start(order, strict=False, finish=True, backoff="1h")
-    world.send()
-    eventually(lambda: f"wait_for needs the strict rules; register {world.name!r} with strict=True" in world.status.last_error)
+def test_a_class_without_strict_waits_like_any_other(world):
+    world.start(order, strict=False)
+    reply = world.submit()
+    world.wait_until_left()
+    world.address().signal("approval", True)
+    assert (reply.get(), world.done) == ("True", ["hold", "capture"])
 
 
 def test_a_wait_for_after_a_tell_warns(world, caplog):

@@ -39,16 +39,16 @@ class Renamed(AsyncClusterActor[int]):
 
 def test_calls_count_across_a_deploy_that_loses_a_timers_method(tmp_path):
     keys = {"cart": "ada", "till": None}
-    with Cluster.from_env(data_dir=tmp_path, request_timeout=TIMEOUT) as node:
+    with Cluster.from_env(data_dir=tmp_path, repl_attempts=3, request_timeout=TIMEOUT) as node:
         for name, key in keys.items():
-            node.register(Cart, name=name, each="key" if key else "cluster", retries=2, backoff=0.001)
+            node.register(Cart, name=name, each="key" if key else "cluster", strict=False, backoff=0.001)
             cart = node.actor_named(name, Cart, key=key)
             cart.tell(Cart.pay)
             cart.ask(Cart.add)
             with pytest.raises(SoldOut):
                 cart.ask(Cart.reserve)
         assert [each.problems for each in node.status().actors] == [("letters",)] * 2
-    with Cluster.from_env(data_dir=tmp_path, request_timeout=TIMEOUT) as node:
+    with Cluster.from_env(data_dir=tmp_path, repl_attempts=3, request_timeout=TIMEOUT) as node:
         for name, key in keys.items():
             node.register(Renamed, name=name, each="key" if key else "cluster")
         eventually(lambda: sum("no running process has: 'pay'" in each for each in node.status().warnings) == 2, "both warn")
@@ -76,9 +76,9 @@ def test_a_client_reports_its_last_calls_when_it_stops():
 
 
 def test_a_flood_of_letters_is_counted_in_the_log_and_leaves_the_election(caplog):
-    with LocalCluster(1, request_timeout=TIMEOUT) as cluster:
+    with LocalCluster(1, repl_attempts=1, request_timeout=TIMEOUT) as cluster:
         node = cluster["n1"]
-        node.register(Cart, name="cart", each="key", retries=0)
+        node.register(Cart, name="cart", each="key", strict=False)
         for number in range(150):
             node.actor_named("cart", Cart, key=f"private\n{number}").tell(Cart.pay)
         eventually(lambda: sum(node.status().dead_letters.values()) == 150, "all have failed")

@@ -14,7 +14,7 @@ import pytest
 from coterie import AccessDenied, AsyncCluster, Cluster, Indeterminate, InvalidRequest, NoQuorum, PayloadTooLarge, Unreachable
 from coterie.actors.config.hosts import parse_hosts
 from coterie.mesh.cache import calls as cache_calls
-from coterie.node.start import Components
+from coterie.node.departure import Departure
 from coterie.testing import LocalCluster
 from coterie.transport.secret import new_secret
 from tests.support.calm_cluster import WAIT, calm
@@ -209,13 +209,13 @@ def test_transfers_in_a_row_keep_the_cache(nodes, monkeypatch):
 def test_a_node_that_becomes_the_leader_while_it_stops_passes_the_cache_on(monkeypatch):
     with calm(3) as cluster:
         cluster.cache("c").put("session", "kim")
-        leader, heir, leave = cluster.leader, cluster.followers[0].name, Components.leave_gracefully
+        leader, heir, leave = cluster.leader, cluster.followers[0].name, Departure.leave_gracefully
 
-        def leave_as_heir(components, *arguments):
+        def leave_as_heir(departure, *arguments):
             leader.transfer(heir)
-            leave(components, *arguments)
+            leave(departure, *arguments)
 
-        monkeypatch.setattr(Components, "leave_gracefully", leave_as_heir)
+        monkeypatch.setattr(Departure, "leave_gracefully", leave_as_heir)
         cluster.stop(heir)
         assert cluster.cache("c").get("session") == "kim"
 

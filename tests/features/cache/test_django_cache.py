@@ -62,7 +62,7 @@ cache.clear()
 assert (cache.get("n"), caches["other"].get("n")) == (None, 7)
 
 topology = cluster.ref.actor._observed.topology
-cluster.ref.cache.tell(attrs.evolve(topology, without_cache=frozenset({"n7"})))
+cluster.ref.cache.tell(attrs.evolve(topology, reads={"n7": 13}))
 pytest.raises(ValueError, cache.incr, "n")
 assert (cache.set("n", 1), cache.get("n", "miss"), cache.add("n", 1), caches["other"].delete("n")) == (True, "miss", True, False)
 assert "upgrade n7" in str(pytest.raises(Exception, cluster.cache("other").get, "n").value)

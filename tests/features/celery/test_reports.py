@@ -8,7 +8,9 @@ import pytest
 from click.testing import CliRunner
 from rich.console import Console
 
-from coterie import BatchFailed, InvalidRequest
+from coterie import BatchFailed, ClusterStatus, InvalidRequest
+from coterie.actors.management.requests import status_document
+from coterie.actors.messages.status import with_warnings
 from coterie.cli import commands, tables
 from coterie.cli.output import OK, for_table, status_code
 from coterie.state.commands import EndProcess
@@ -50,7 +52,7 @@ def test_a_warning_names_the_queue_once_and_holds_up_no_deploy(state):
     (text,) = report(state, NOW + HOUR).warnings
     assert text.startswith("the task queue 'celery:mail': 1 message waiting")
     assert text.endswith("and no worker consumes from there; start a Celery worker with -Q, or check task_routes")
-    assert status_code({"LeaderID": "n1", "Healthy": True, "Warnings": [text]}, work=False) == OK
+    assert status_code(status_document(with_warnings(ClusterStatus(True, 1, "n1", "", ()), [text])), work=False) == OK
 
 
 def test_queues_share_no_warning_with_functions(state):
@@ -131,7 +133,17 @@ def printed(view, document):
 
 
 def test_the_table_has_each_queue_once_with_its_workers():
-    counts = {"Waiting": 0, "Oldest": None, "Delayed": 0, "Running": 0, "Failed": 0, "Workers": 7, "Paused": False}
+    counts = {
+        "Waiting": 0,
+        "Oldest": None,
+        "Delayed": 0,
+        "Running": 0,
+        "Failed": 0,
+        "Workers": 7,
+        "Paused": False,
+        "Overdue": 0,
+        "Frozen": 0,
+    }
     name = "celery:shop/notifications"
     queues = [{"Name": name, "Queue": name, **counts}, {"Name": "scan", "Queue": "default", **counts}]
     assert printed(tables.queues_view, {"Tasks": queues}) == [

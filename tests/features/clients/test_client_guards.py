@@ -14,7 +14,7 @@ import attrs
 import msgpack
 import pytest
 
-from coterie import Cluster, ConfigError
+from coterie import Cluster, ConfigError, __version__
 from coterie.actors import messages
 from coterie.actors.errors import AccessDenied, CoterieError, InvalidRequest, Overloaded, PayloadTooLarge, StorageError, VersionMismatch
 from coterie.actors.handler_messages import CommandSupport, Deliver, Delivered
@@ -34,7 +34,7 @@ from coterie.node.process import client_guard, client_port
 from coterie.proto.packing import pack
 from coterie.sdk.link.remote import search_pause
 from coterie.sdk.shared.cache_client import CacheClient
-from coterie.state import commands
+from coterie.state import codec, commands
 from coterie.state.messages import ClientsHeard, ProcessEnded, StateBatch, StateCommand, StateRead, WatchMap, WatchOwned, request
 from coterie.testing import LocalCluster
 from coterie.transport.addresses import parse_address
@@ -69,7 +69,7 @@ class Port:
         raw = Raw(self.address, respond)
         self.stack.callback(raw.connection.close)
         if role is not None:
-            raw.ask(own.ClientHello(PROTOCOL, "0", NAME, TOKENS[role]))
+            raw.ask(own.ClientHello(PROTOCOL, __version__, NAME, TOKENS[role]))
             raw.ask(own.Attach())
         return raw
 
@@ -152,8 +152,8 @@ def test_a_token_is_not_sent_without_verified_tls(port: Port) -> None:
 def test_nothing_works_before_a_valid_hello(port: Port) -> None:
     raw = port.raw(None)
     with pytest.raises(AccessDenied):
-        raw.ask(own.ClientHello(PROTOCOL, "0", NAME, "guess"))
-    for message in (own.ClientHello(PROTOCOL, "0", NAME, TOKENS["admin"]), messages.Status(), messages.Publish("t", b"")):
+        raw.ask(own.ClientHello(PROTOCOL, __version__, NAME, "guess"))
+    for message in (own.ClientHello(PROTOCOL, __version__, NAME, TOKENS["admin"]), messages.Status(), messages.Publish("t", b"")):
         with pytest.raises(InvalidRequest, match="ClientHello"):
             raw.ask(message)
 
@@ -292,7 +292,7 @@ def test_a_revoked_token_ends_its_connection(port: Port) -> None:
     def greeted() -> Raw | None:
         raw = port.raw(None)
         with contextlib.suppress(AccessDenied):
-            return raw.ask(own.ClientHello(PROTOCOL, "0", NAME, token)) and raw
+            return raw.ask(own.ClientHello(PROTOCOL, __version__, NAME, token)) and raw
         return None
 
     revoked = eventually(greeted)
@@ -323,8 +323,8 @@ def test_a_command_that_would_harm_the_shared_state_never_reaches_the_log(port: 
             (("of_a_later_version", pack([1])), VersionMismatch),
             (("put", pack([2, "m", "k", b"1"])), VersionMismatch),
             (("put", b"\xc1"), InvalidRequest),
-            (commands.encode(commands.SkipRevisions()), AccessDenied),
-            (commands.encode(commands.EndProcess("n1", port.node.ref.process, 1)), AccessDenied),
+            (codec.encode(commands.SkipRevisions()), AccessDenied),
+            (codec.encode(commands.EndProcess("n1", port.node.ref.process, 1)), AccessDenied),
         ]:
             for message in (StateCommand(op, data), StateBatch("batch", pack([(op, data)]), session="s", number=1)):
                 with pytest.raises(error):
@@ -334,7 +334,7 @@ def test_a_command_that_would_harm_the_shared_state_never_reaches_the_log(port: 
 
 def test_a_client_can_t_choose_who_the_log_blames(port: Port) -> None:
     guard = client_guard.Guard("10.0.0.9:5", None, set(), print)
-    guard.admit(own.ClientHello(PROTOCOL, "0", NAME), LightFuture())
+    guard.admit(own.ClientHello(PROTOCOL, __version__, NAME), LightFuture())
     assert guard.admit(messages.Leave("n2", by="the boss"), LightFuture())[0].by == "the client at 10.0.0.9:5"
 
 
@@ -343,7 +343,7 @@ VALID = [
     *(messages.PublishMany("fuzzed", [b""]), messages.Apply("op", b""), messages.Write("op"), messages.Read("op", consistency="stale")),
     *(messages.Status(), messages.DeadLetters(), messages.Requeue(1), messages.Leave("n9"), messages.TransferLeadership("n9")),
     *(messages.DeleteTopics(("none",)), messages.SetRetention(messages.Retention("none")), messages.Publish("fuzzed", b"")),
-    *(request(commands.PutKey("m", "k", b"1")), StateBatch("batch", pack([commands.encode(commands.Delete("m", "k"))]), "s", 1)),
+    *(request(commands.PutKey("m", "k", b"1")), StateBatch("batch", pack([codec.encode(commands.Delete("m", "k"))]), "s", 1)),
     *(StateRead("get", pack(["m", "k"])), own.CloseWatch(1), Losses(), own.OpenWatch(1, WatchMap("m", None))),
     own.OfferHandler(1, HANDLER, CommandSupport()),
     messages.requests.Operate("retry-actor", b'{"actor":"none"}'),
@@ -477,7 +477,7 @@ def test_watches_functions_open_requests_and_labels_of_a_client_are_limited(port
             raw.ask(make(3))
     assert raw.ask(own.CloseWatch(1)) and raw.ask(own.OpenWatch(3, WatchMap("m", None)))
     guard = client_guard.Guard("10.0.0.9:5", None, set(), lambda *_: None)
-    guard.admit(own.ClientHello(PROTOCOL, "0", NAME), LightFuture())
+    guard.admit(own.ClientHello(PROTOCOL, __version__, NAME), LightFuture())
     replies = [guard.admit(messages.Read("op"), LightFuture())[1] for _ in range(2)]
     with pytest.raises(Overloaded, match="2 requests of this client are open"):
         guard.admit(messages.Read("op"), LightFuture())
@@ -491,7 +491,7 @@ def test_a_client_that_does_not_read_is_disconnected(port: Port, monkeypatch) ->
     port.node.map("big").put("k", "x" * 500_000)
     context = SecretTls(SECRET).client()
     with context.wrap_socket(socket.create_connection(port.address, WAIT), server_hostname="localhost") as sock:
-        hello = encode([0, 1, own.ClientHello(PROTOCOL, "0", NAME, TOKENS["read"])])
+        hello = encode([0, 1, own.ClientHello(PROTOCOL, __version__, NAME, TOKENS["read"])])
         sock.sendall(struct.pack(">I", len(hello)) + hello)
         assert b"ClientWelcome" in sock.recv(4096)
         reads = b"".join(encode([0, number, StateRead("get", pack(["big", "k"]))]) for number in range(2, 100))
@@ -525,7 +525,7 @@ def test_connections_without_a_whole_frame_get_no_thread(sent: bytes, monkeypatc
 
 def test_a_hello_that_arrives_in_pieces_is_welcomed(monkeypatch) -> None:
     monkeypatch.setattr(client_port, "SILENCE", 10 * WAIT)
-    hello = encode([0, 1, own.ClientHello(PROTOCOL, "0", NAME)])
+    hello = encode([0, 1, own.ClientHello(PROTOCOL, __version__, NAME)])
     with LocalCluster(1, client_addr="127.0.0.1:0") as cluster:
         address = parse_address(cluster["n1"].ref.addresses()["client"])
         with socket.create_connection(address, WAIT) as slow, socket.create_connection(address, WAIT) as empty:

@@ -5,7 +5,6 @@ import queue
 import subprocess
 import sys
 import threading
-from functools import partial
 
 import pykka
 import pykka.debug
@@ -84,6 +83,8 @@ def test_on_receive_gets_only_the_messages_of_the_application(cluster, start):
     seen = []
 
     class Own(Orders):
+        on_receive_forwards = False
+
         def on_receive(self, message):
             seen.append(message)
             return len(seen)
@@ -100,6 +101,8 @@ def test_an_override_that_calls_super_still_surrounds_the_records(node, start):
     lock = threading.Lock()
 
     class Locking(Orders):
+        on_receive_forwards = True
+
         def on_receive(self, message):
             with lock:
                 return super().on_receive(message)
@@ -115,15 +118,30 @@ def test_an_override_that_calls_super_still_surrounds_the_records(node, start):
     assert ref.ask(21) == 42
 
 
-@pytest.mark.parametrize(("topic", "is_own"), [("get", lambda m: m.get("op")), ("item", lambda m: m["op"]), ("any", bool)])
-def test_records_arrive_if_an_override_expects_only_its_own_messages(node, start, topic, is_own):
-    class Picky(Orders):
-        def on_receive(self, message):
-            return "mine" if is_own(message) else super().on_receive(message)
+def test_records_arrive_if_an_override_does_not_forward_them(node, start):
+    class Forgetful(Orders):
+        on_receive_forwards = True
 
-    ref = start(Picky)
-    assert_gets_a_record(node, ref, topic)
+        def on_receive(self, message):
+            return "mine"
+
+    ref = start(Forgetful)
+    assert_gets_a_record(node, ref, "forgetful")
     assert ref.ask({"op": 1}) == "mine"
+
+
+def test_a_handler_that_overrides_on_receive_must_say_whether_it_forwards():
+    class Unclear(Orders):
+        def on_receive(self, message):
+            return super().on_receive(message)
+
+    class Heir(Unclear):
+        pass
+
+    for kind in (Unclear, Heir):
+        with pytest.raises(InvalidRequest, match=f"{kind.__name__} overrides on_receive.*on_message.*on_receive_forwards"):
+            kind.start()
+        assert pykka.ActorRegistry.get_by_class(kind) == []
 
 
 @everywhere
@@ -139,7 +157,7 @@ def test_on_failure_can_replace_a_handler_after_its_last_restart(cluster, start)
         def on_stop(self):
             calls.append("stop")
 
-        def on_receive(self, message):
+        def on_message(self, message):
             raise ValueError(message)
 
         def on_failure(self, kind, error, traceback):
@@ -271,6 +289,7 @@ def test_life_cycle_registry_and_debugging(base, daemon, start, caplog):
     threads = queue.SimpleQueue()
 
     class Lively(base):
+        on_receive_forwards = False
         use_daemon_thread = daemon
 
         def on_start(self):
@@ -368,6 +387,8 @@ def test_local_cluster_refuses_an_actor_whose_records_it_cannot_report(start, ki
 
 def test_an_override_need_not_return_the_answer_of_super(node, start):
     class Silent(Orders):
+        on_receive_forwards = True
+
         def on_receive(self, message):
             super().on_receive(message)
 
@@ -377,36 +398,12 @@ def test_an_override_need_not_return_the_answer_of_super(node, start):
     assert ref.proxy().records.get().get(timeout=WAIT) == b"2"
 
 
-def test_a_decorator_without_wraps_still_surrounds_the_records(node, start):
-    lock = threading.Lock()
-
-    def locked(method):
-        def call(*args):
-            with lock:
-                return method(*args)
-
-        return call
-
-    class Checking(Orders):
-        def handle_sync(self, topic, data):
-            self.records.put(data if lock.locked() else b"without the lock")
-
-    class Decorated(Checking):
-        @locked
-        def on_receive(self, message):
-            return super().on_receive(message)
-
-    class Assigned(Checking):
-        on_receive = locked(Checking.on_receive)
-
-    for kind in (Decorated, Assigned):
-        assert_gets_a_record(node, start(kind), kind.__name__)
-
-
 def test_a_handler_that_calls_its_own_on_receive_sees_only_its_messages(node, start):
     seen = []
 
     class Collecting(Orders):
+        on_receive_forwards = False
+
         def on_receive(self, message):
             seen.append(message)
 
@@ -418,107 +415,23 @@ def test_a_handler_that_calls_its_own_on_receive_sees_only_its_messages(node, st
     assert seen == [b"1"]
 
 
-class Helpers(Orders):
-    """Gives `around` to subclasses, and records whether it surrounds a record."""
-
-    inside = False
-    alias = HandlerActor.on_receive
-
-    def around(self, call, message):
-        self.inside = True
-        try:
-            return call(message)
-        finally:
-            self.inside = False
-
-    def forward(self, message):
-        return super().on_receive(message)
-
-    def in_two_steps(self, message):
-        return self.forward(message)
-
-    def delegate(self, message):
-        return self.other.on_receive(message)
-
-    def handle_sync(self, topic, data):
-        self.records.put(self.inside)
-
-
-def forward_outside(actor, message):
-    return HandlerActor.on_receive(actor, message)
-
-
-@pytest.mark.parametrize(
-    ("topic", "choice", "find", "surrounds"),
-    [
-        ("helper", None, lambda self: self.forward, True),
-        ("two-helpers", None, lambda self: self.in_two_steps, True),
-        ("alias", None, lambda self: self.alias, True),
-        ("unused-helper", None, lambda self: repr, False),
-        ("delegate", None, lambda self: self.delegate, False),
-        ("says-yes", True, lambda self: partial(forward_outside, self), True),
-        ("says-no", False, lambda self: self.forward, False),
-    ],
-)
-def test_on_receive_surrounds_records_if_its_class_says_so_or_its_helper_forwards(node, start, topic, choice, find, surrounds):
-    seen = []
-
-    class Own(Helpers):
-        on_receive_forwards = choice
+@pytest.mark.parametrize("forwards", [True, False])
+def test_on_receive_surrounds_records_only_if_its_class_says_so(node, start, forwards):
+    class Own(Orders):
+        on_receive_forwards = forwards
+        inside = False
 
         def on_receive(self, message):
-            seen.append(message)
-            return self.around(find(self), message)
-
-    ref = start(Own)
-    register(node, ref, topic)
-    node.publish(topic, b"1")
-    assert (ref.proxy().records.get().get(timeout=WAIT), bool(seen)) == (surrounds, surrounds)
-
-
-def test_records_arrive_if_an_override_with_a_helper_refuses_unknown_messages(node, start):
-    class Strict(Helpers):
-        handle_sync = Orders.handle_sync
-
-        def on_receive(self, message):
-            if message != "mine":
-                raise ValueError(message)
-            return self.forward(message)
-
-    assert_gets_a_record(node, start(Strict), "strict")
-
-
-@pytest.mark.parametrize("choice", [None, False, True])
-def test_init_may_choose_and_only_a_guess_through_helpers_warns(node, start, caplog, choice):
-    class Late(Helpers):
-        def __init__(self):
-            super().__init__()
-            self.on_receive_forwards = choice
-
-        def on_receive(self, message):
-            return self.around(self.forward, message)
-
-    for topic in (f"late-{choice}", f"later-{choice}"):
-        ref = start(Late)
-        register(node, ref, topic)
-        node.publish(topic, b"1")
-        assert ref.proxy().records.get().get(timeout=WAIT) is (choice is not False)
-    eventually(lambda: sum("on_receive_forwards" in text for text in caplog.messages) == (choice is None))
-
-
-def test_a_helper_does_not_surround_a_method_that_takes_the_same_lock(node, start):
-    class Locking(Helpers):
-        guard = threading.Lock()
-
-        def on_receive(self, message):
-            with self.guard:
-                return self.forward(message)
+            self.inside = True
+            try:
+                return super().on_receive(message)
+            finally:
+                self.inside = False
 
         def handle_sync(self, topic, data):
-            self.records.put(b"deadlock" if self.guard.locked() else self.guarded(data))
+            self.records.put(self.inside)
 
-        def guarded(self, data):
-            with self.guard:
-                return data
-
-    assert_gets_a_record(node, start(Locking), "same-lock")
+    ref = start(Own)
+    register(node, ref, f"says-{forwards}")
+    node.publish(f"says-{forwards}", b"1")
+    assert ref.proxy().records.get().get(timeout=WAIT) is forwards

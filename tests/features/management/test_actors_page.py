@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import math
 import os
 import re
 import subprocess
@@ -52,13 +51,13 @@ def test_an_operator_retries_and_requeues_and_a_reader_sees_no_key(tmp_path):
     keys = [f"private {HOSTILE}", *(f"private {number}" for number in range(3))]
     amount = 2**53 + 1  # JavaScript would round it
     with (
-        LocalCluster(1, secret=SECRET, auth_file=tmp_path / "auth", request_timeout=TIMEOUT) as cluster,
+        LocalCluster(1, secret=SECRET, auth_file=tmp_path / "auth", repl_attempts=1, request_timeout=TIMEOUT) as cluster,
         contextlib.closing(Browser(tmp_path)) as browser,
     ):
         node = cluster["n1"]
         address = node.ref.addresses()["http"]
-        node.register(Account, name="ledger", each="key", retries=math.inf, backoff=600)
-        node.register(Account, name="wallet", each="key", retries=0)
+        node.register(Account, name="ledger", each="key", backoff=600)
+        node.register(Account, name="wallet", each="key", strict=False)
         accounts = [node.actor_named(name, Account, key=key) for name in ("ledger", "wallet") for key in keys]
         for account in accounts:
             account.tell(Account.deposit, amount, "<i>private</i>")

@@ -27,7 +27,8 @@ from coterie.actors.errors import (
     UnknownMember,
 )
 from coterie.actors.messages import DeleteTopics, Join, Leave, Publish, Read, Requeue, SetRetention, Status, Write
-from coterie.state.commands import BreakLock, decode
+from coterie.state.codec import decode
+from coterie.state.commands import BreakLock
 from coterie.state.messages import StateCommand
 from coterie.transport.errors import BindError
 from coterie.transport.http_server import HttpServer

@@ -15,7 +15,7 @@ from urllib.parse import quote
 
 import pytest
 
-from coterie import ClusterActor, Rows
+from coterie import ClusterActor, Deadlock, Rows
 from coterie.testing import LocalCluster
 from tests.support.browser import CHROMIUM, Browser
 from tests.support.waiting import TIMEOUT, eventually
@@ -61,10 +61,15 @@ class Account(ClusterActor[Wallet]):
     def remind(self) -> None:
         self.timers.set("reminder", Account.deposit, args=(0,), after=3600)
 
+    def exchange(self, item: str) -> None:
+        self.node.actor_named("stock", Stock, key=item).ask(Stock.take)
+        self.node.step("refund", int)
+        self.node.actor_named("account", Account, key=self.key).ask(Account.deposit, 1200)
+
     def buy(self, item: str, cents: int) -> int:
         key = self.key
         self.node.actor_named("stock", Stock, key=item).ask(Stock.take)
-        self.node.step("pay" if key == "twice" and not OUTAGES[key] else "charge", lambda: charge(key))
+        self.node.step("charge", lambda: charge(key))
         self.node.step("send receipt", lambda: mail(key))
         self.ledger.append(f"{item} for {cents}")
         self.state.balance -= cents
@@ -118,34 +123,36 @@ class Page(Browser):
 
 @pytest.fixture(scope="module")
 def page(tmp_path_factory):
-    OUTAGES.update(ada=1, twice=1)
+    OUTAGES.update(ada=1, bob=1)
     with LocalCluster(1, request_timeout=TIMEOUT) as cluster:
         node = cluster["n1"]
         node.register(Stock, name="stock", each="key", history="7d")
-        node.register(Account, name="account", each="key", history="7d", finish=True, backoff=0.1)
-        node.register(Account, name="unrecorded", each="key", finish=True, backoff=600)
-        for key in ("ada", "twice", "slow", HOSTILE):
+        node.register(Account, name="account", each="key", history="7d", backoff=0.1)
+        node.register(Account, name="unrecorded", each="key", backoff=600)
+        for key in ("ada", "bob", "slow", HOSTILE):
             account = node.actor_named("account", Account, key=key)
             account.ask(Account.deposit, 5000)
             account.using(message_id=f"order-{len(key)}").ask(Account.buy, "tea", 2**53 + 5001 if key == HOSTILE else 1200)
         account.ask(Account.remind)
+        with pytest.raises(Deadlock):
+            node.actor_named("account", Account, key="bob").ask(Account.exchange, "tea")
         with contextlib.closing(Page(node, tmp_path_factory.mktemp("page"))) as page:
             yield page
         GATE.set()
 
 
-def test_a_warning_leads_to_a_double_charge_and_on_to_its_callee(page):
+def test_a_warning_leads_to_a_half_done_call_and_on_to_its_callee(page):
     page.visit("")
     page.wait_for("Show the calls of account", "#warnings")
     page.check_widths("overview")
     page.press("Show the calls of account")
-    page.press("twice", "summary")
-    assert "step charge" in page.text(".timeline") and "step pay" in page.text(".timeline")
+    page.press("bob", "summary")
+    assert "step refund" in page.text(".timeline")
     page.check_widths("history")
     page.press("stock tea: take")
-    page.wait_for("state 1 → 2", "#content")
-    page.press("account twice")
-    page.wait_for("balance 5000 → 3800", "#content")
+    page.wait_for("state 4 → 5", "#content")
+    page.press("account bob")
+    page.wait_for("Deadlock", "#content")
 
 
 def test_a_method_leads_to_its_slow_and_its_failed_calls(page):
@@ -161,7 +168,7 @@ def test_a_method_leads_to_its_slow_and_its_failed_calls(page):
 
 def test_a_search_of_the_states_leads_to_the_call_behind_a_wrong_balance(page):
     page.visit("keys?actor=account")
-    page.wait_for("twice", "#content")
+    page.wait_for("bob", "#content")
     page.run("document.querySelector('[name=where]').value = 'balance < 0'")
     page.press("Show", "#view button")
     page.wait_for("1 of 4 searched keys", "#content")
@@ -199,7 +206,7 @@ def test_a_named_actor_has_the_view_of_a_key(page):
         page.node.actor_named("till", Stock).ask(Stock.take)
     page.visit("methods?actor=till")
     page.press("State", "[data-id=till] a")
-    page.wait_for("state 1 → 2", "[data-id=past]")
+    page.wait_for("state 4 → 5", "[data-id=past]")
 
 
 def test_a_refresh_keeps_the_focus_and_the_open_call(page):
@@ -242,7 +249,7 @@ def test_calls_without_a_history_are_retried_and_cancelled(page):
 
 def test_a_waiting_call_gets_its_signal(page):
     signal = HOSTILE.replace("\n", "")
-    page.node.register(Order, name="order", each="key", strict=True)
+    page.node.register(Order, name="order", each="key")
     page.node.actor_named("order", Order, key="ada").tell(Order.place, "approval")
     page.node.actor_named("order", Order, key=HOSTILE).tell(Order.place, signal)
     page.visit("")
@@ -279,7 +286,7 @@ def test_an_open_page_takes_a_new_token_out_of_its_address(page):
 def test_equal_errors_appear_once_and_a_stuck_call_says_when_it_gives_up(page):
     keys = ["odd", *(f"parcel-{number}" for number in range(8))]
     OUTAGES.update(dict.fromkeys(keys, 1))
-    page.node.register(Parcel, name="parcel", each="key", finish=True, backoff=600, history="1h")
+    page.node.register(Parcel, name="parcel", each="key", backoff=600, history="1h")
     for key in keys:
         page.node.actor_named("parcel", Parcel, key=key).tell(Parcel.send)
     eventually(lambda: any(each.name == "parcel" and each.stuck_keys == 9 for each in page.node.status().actors))
@@ -295,7 +302,7 @@ def test_equal_errors_appear_once_and_a_stuck_call_says_when_it_gives_up(page):
 
 def test_a_call_with_retries_shows_its_error_once_and_both_times(page):
     OUTAGES["late"] = 3
-    page.node.register(Parcel, name="late", each="key", finish=True, backoff=0.4, history="1h")
+    page.node.register(Parcel, name="late", each="key", backoff=0.4, history="1h")
     page.node.actor_named("late", Parcel, key="late").ask(Parcel.send)
     page.visit("history?actor=late")
     page.press("4 attempts", "summary")

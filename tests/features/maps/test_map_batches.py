@@ -147,12 +147,12 @@ async def test_after_many_changes_the_next_requests_share_an_entry(tmp_path: Pat
 async def test_deletes_take_effect_in_their_time_when_their_batch_is_refused(tmp_path: Path) -> None:
     add, timeouts = PublishQueue.add_state, []
 
-    def refuse_first(queue: PublishQueue, records: Any, timeout: float, forced: bool, newer: bool, reply: Any) -> None:
+    def refuse_first(queue: PublishQueue, records: Any, timeout: float, forced: bool, reply: Any) -> None:
         timeouts.append(timeout)
         if len(timeouts) == 1:
             reply.fail(DiskFull("the disks are below their reserve"))
         else:
-            add(queue, records, timeout, forced, newer, reply)
+            add(queue, records, timeout, forced, reply)
 
     async with alone(tmp_path) as cluster:
         numbers = cluster.map("numbers", int)

@@ -206,7 +206,7 @@ class StartingNode:
 
     def ask(self, message: Any, **more: Any) -> LightFuture:
         answer = LightFuture()
-        if isinstance(message, WatchMap):
+        if isinstance(message, WatchMap) and message.map:  # The watch of the map "" carries only the ages.
             self.streams.append(message.ref)
         if isinstance(message, StateRead) and not self.has_quorum:
             answer.fail(NoQuorum("no leader"))
@@ -267,14 +267,14 @@ def test_a_view_says_that_it_is_old_until_its_restarted_node_has_caught_up() -> 
     flags = maps.get("flags", None)
     with flags.watch():
         first = eventually(lambda: node.streams)[0]
-        first.ask(MapChanges("flags", (("a", b"2", 9, False),), 9, snapshot=True)).get(timeout=20)
+        first.ask(MapChanges("flags", (("a", b"2", 9, False),), 9, snapshot=True, confirmed=60.0)).get(timeout=20)
         node.has_quorum = False
         first.ask(MapChanges("flags", (), 0, live=False)).get(timeout=20)
         first.ask(MapChanges("flags", (), 0, snapshot=True, live=True)).get(timeout=20)
         node.has_quorum = True  # from now on it answers probes, but it has sent no new snapshot
         assert flags.view["a"] == 2 and flags.view.age > 0
         eventually(lambda: len(node.streams) == 2)
-        node.streams[1].ask(MapChanges("flags", (("a", b"3", 10, False),), 10, snapshot=True)).get(timeout=20)
+        node.streams[1].ask(MapChanges("flags", (("a", b"3", 10, False),), 10, snapshot=True, confirmed=60.0)).get(timeout=20)
         assert flags.view["a"] == 3 and flags.view.age == 0
     maps.close()
 

@@ -63,7 +63,7 @@ def test_a_follower_shows_the_archive_of_its_leader(cluster: LocalCluster, archi
     assert f"\n{BEHIND} " not in fetch(f"http://{address(follower)}/metrics")[1]
     assert metric(address(follower), "coterie_archive_configured") == 1
     del document["Archive"]
-    assert parse_status(document).archive is None, "a node of 0.10.0 has no such field"
+    assert parse_status(document).archive is None, "a node of go-cluster has no such field"
 
 
 def test_the_command_says_why_the_archive_is_behind(cluster: LocalCluster, archive: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,6 +10,7 @@ import pytest
 from coterie import Cluster, Config, Indeterminate, StorageError
 from coterie.actors.disk.lmdb_env import LmdbEnvironment
 from coterie.actors.raft.messages import RaftView
+from coterie.node.departure import Departure
 from coterie.node.start import Components
 from coterie.transport.secret import new_secret
 from tests.support.manifests import compose
@@ -27,18 +28,18 @@ def probes(addr: str) -> dict[str, tuple[int, str]]:
 
 def test_probes_of_a_starting_and_running_and_stopping_node(monkeypatch: pytest.MonkeyPatch) -> None:
     seen: dict[str, dict[str, tuple[int, str]]] = {}
-    open_raft, leave = Components._open_raft, Components.leave_gracefully
+    open_raft, leave = Components._open_raft, Departure.leave_gracefully
 
     def starting(components: Components, *arguments: object) -> object:
         seen["starting"] = probes(components.addresses["mgmt"])
         return open_raft(components, *arguments)  # type: ignore[arg-type,func-returns-value]
 
-    def stopping(components: Components, raft: RaftView, returns: bool) -> None:
-        seen["stopping"] = probes(components.addresses["mgmt"])
-        leave(components, raft, returns)
+    def stopping(departure: Departure, raft: RaftView, process: str, returns: bool) -> None:
+        seen["stopping"] = probes(addr)
+        leave(departure, raft, process, returns)
 
     monkeypatch.setattr(Components, "_open_raft", starting)
-    monkeypatch.setattr(Components, "leave_gracefully", stopping)
+    monkeypatch.setattr(Departure, "leave_gracefully", stopping)
     with Cluster(Config(node_id="n1", bootstrap=True, **FREE)) as node:
         addr = node.ref.addresses()["mgmt"]
         eventually(lambda: probes(addr)["readyz"] == OK, "the node leads", within=10)

@@ -503,7 +503,7 @@ def test_alerts_for_keys_that_fail_or_hang(watched: Watched) -> Iterator[None]:
             watched.worker.actor_named("cart", Cart, key=key).tell(Cart.pay)
             key += 1
 
-    watched.worker.register(Cart, name="cart", each="key", retries=1_000_000)
+    watched.worker.register(Cart, name="cart", each="key", backoff=0.5, max_backoff=0.5)
     for key in range(42):
         watched.worker.actor_named("cart", Cart, key=key).tell(Cart.wait if key < 12 else Cart.pay)
     customers = threading.Thread(target=keep_paying)

@@ -16,8 +16,9 @@ import attrs
 import pytest
 
 from coterie import Cluster, HandlerActor, StorageError
+from coterie.actors.management.requests import status_document
 from coterie.cli.cluster import topics_document
-from coterie.cli.output import OK, REFUSED, status_code
+from coterie.cli.output import OK, status_code
 from coterie.cli.tables import topics_view
 from coterie.node import status as status_module
 from coterie.testing import LocalCluster
@@ -233,7 +234,7 @@ def test_a_status_without_its_topics_says_so(monkeypatch: pytest.MonkeyPatch, ca
             go_on.set()
         assert status.topics == ()
         assert [text for text in status.warnings if text.startswith("this status is incomplete: n1") and "topics" in text]
-        shown = topics_view(topics_document({"Topics": [], "Warnings": status.warnings}))
+        shown = topics_view(topics_document(status_document(status)))
         assert str(shown).startswith("this status is incomplete"), "and not that nothing was published"
         assert metric(cluster.ref.addresses()["http"], "coterie_incomplete_statuses_total") == 1
         eventually(lambda: logged(caplog, "this status is incomplete"))
@@ -301,26 +302,6 @@ def test_the_status_and_a_metric_name_the_leader_whose_clock_is_off(tmp_path: Pa
 
         eventually(lambda: re.search(rf"the clock of {leader.name} is (599|600|601) s ahead, compared", warnings()), within=90)
         assert 598 < metric(cluster.leader().mgmt_addr, f'coterie_clock_offset_seconds{{member="{leader.name}"}}') < 602
-
-
-@pytest.mark.parametrize(
-    ("warning", "blocks"),
-    [
-        ("task 'mail': 1 failed for good", False),
-        ("tasks: 252 more warnings", False),
-        ("the task queue is 80 % full", False),
-        ("the last 3 runs of the job 'report' failed", False),
-        ("the last run of the job 'report' failed", False),
-        ("no process runs the job 'report'", False),
-        ("n2 reports: the maps are 90 % full", False),
-        ("tasks is a learner: it has no vote until it has caught up and joined", True),
-        ("tasks reports: the disk of the Raft log is nearly full", True),
-        ("voters that do not answer: n3", True),
-    ],
-)
-def test_a_deploy_waits_for_the_nodes_but_not_for_their_work(warning: str, blocks: bool) -> None:
-    status = {"LeaderID": "n1", "Healthy": True, "Warnings": [warning]}
-    assert (status_code(status), status_code(status, work=False)) == (REFUSED, REFUSED if blocks else OK)
 
 
 def hide_the_leader_when_a_status_begins(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -164,8 +164,9 @@ def test_a_watch_that_is_cut_off_past_compaction_gets_the_map_again(tmp_path: Pa
 
 
 SHARED_STATE = """
-import msgpack
+import msgpack, msgspec
 from coterie.actors.runtime import Actor
+from coterie.state.codec import decode_result
 from coterie.state.commands import *
 from coterie.state.messages import *
 
@@ -201,16 +202,17 @@ def test_processes_watch_the_shared_state_also_after_the_node_has_crashed(direct
         service(f"exec({SHARED_STATE!r}, globals())")
     changes = "[(m.snapshot, m.changes) for m in Watcher.seen if isinstance(m, MapChanges) and (m.snapshot or m.changes)]"
     eventually(lambda: first(changes) == second(changes) == [(True, ())])
-    assert first("apply(PutKey('flags', 'a', b'1'))") == (1,)
-    eventually(lambda: second(changes)[1:] == [(False, (("a", b"1", 1, False),))])
+    (revision,) = first("apply(PutKey('flags', 'a', b'1'))")
+    eventually(lambda: second(changes)[1:] == [(False, (("a", b"1", revision, False),))])
     kill_node(directory)
     eventually(lambda: [snapshot for snapshot, _ in second(changes)[2:]][:1] == [True], "the next node sends the whole map")
-    eventually(lambda: second("content()") == {"a": (b"1", 1)}, "the node has everything again, which may take it a moment")
+    eventually(lambda: second("content()") == {"a": (b"1", revision)}, "the node has everything again, which may take it a moment")
     live = "[m.live for m in Watcher.seen if isinstance(m, MapChanges)]"
     assert False in second(live), "the process has learned that its node was away"
     eventually(lambda: second(live)[-1])
-    assert first("apply(Delete('flags', 'a'))") == (2,)
-    eventually(lambda: second(changes)[-1] == (False, (("a", None, 2, False),)))
+    (deleted,) = first("apply(Delete('flags', 'a'))")
+    assert deleted > revision
+    eventually(lambda: second(changes)[-1] == (False, (("a", None, deleted, False),)))
     assert second("content()") == {}
 
 
@@ -220,17 +222,18 @@ def test_a_lock_passes_on_when_its_process_dies_but_not_when_the_node_does(direc
     for service in (first, second):
         service(f"exec({SHARED_STATE!r}, globals())")
     acquire = "apply(Acquire('l', 'n1', cluster.ref.process, 1, 600.0))"
-    assert first(acquire) == (1, 1)
+    held, attempt = first(acquire)
+    assert attempt == 1
     assert second(acquire) == ()
     kill_node(directory)
-    assert first(acquire) == (1, 1), "it still has the lock, with the same token"
+    assert first(acquire) == (held, 1), "it still has the lock, with the same token"
     got = "[owned for m in Watcher.seen if isinstance(m, OwnedChanges) for owned in m.owned if owned[3]]"
     ask_node(directory, Restart(), timeout=60)
-    assert first(acquire) == (1, 1), "a planned restart takes nothing away either"
+    assert first(acquire) == (held, 1), "a planned restart takes nothing away either"
     assert second(got) == []
     first.kill()
     ((kind, name, number, token),) = eventually(lambda: second(got))
-    assert (kind, name, number) == ("lock", "l", 1) and token > 1
+    assert (kind, name, number) == ("lock", "l", 1) and token > held
 
 
 @pytest.fixture

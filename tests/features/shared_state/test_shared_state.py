@@ -17,12 +17,12 @@ import pytest
 
 from coterie import Config, InvalidRequest, Status, StorageError
 from coterie.actors.buffer.lmdb_buffer import LAYOUT, LmdbBuffer
-from coterie.actors.management import client
 from coterie.actors.replication.publisher import Publisher
 from coterie.node.maintenance import backup, recover
 from coterie.proto.command import STATE_TOPIC
 from coterie.proto.raft_messages import VOTER, Configuration, Server
-from coterie.state.commands import Acquire, Command, Done, Granted, PutKey, Result, Taken, decode_result
+from coterie.state.codec import decode_result
+from coterie.state.commands import Acquire, Command, Done, Granted, PutKey, Result, Taken
 from coterie.state.messages import StateRead, request
 from coterie.testing import FREE_PORT, LocalCluster, LocalNode
 from tests.support.waiting import PATIENT
@@ -34,6 +34,11 @@ def apply(node: Any, command: Command, **more: Any) -> Result:
 
 def read(node: Any, op: str, *values: Any, **more: Any) -> Any:
     return msgpack.unpackb(node.ref.ask(StateRead(op, msgpack.packb(values), **more)))
+
+
+def seconds_left(node: Any, granted: Granted) -> Any:
+    """Return how long the node's process can rely on the lock "l", or None if the node can't say."""
+    return read(node, "held", "lock", "l", node.ref.process, 1, granted.token, 1.0, consistency="local")
 
 
 def put_many(node: Any, count: int, keys: int = 50) -> dict[str, bytes]:
@@ -100,14 +105,15 @@ def test_a_crashed_node_catches_up_from_a_snapshot(tmp_path: Path) -> None:
 def test_locks_and_expiring_keys_survive_a_change_of_the_leader() -> None:
     with LocalCluster() as cluster:
         leader, (first, second) = cluster.leader, cluster.followers
-        assert isinstance(apply(first, Acquire("l", first.name, first.ref.process, 1, ttl=1.0)), Granted)
+        granted = apply(first, Acquire("l", first.name, first.ref.process, 1, ttl=1.0))
+        assert isinstance(granted, Granted)
         apply(first, PutKey("flags", "short", b"x", ttl=1.5))
         apply(first, PutKey("flags", "long", b"x", ttl=600.0))
         cluster.kill(leader)
         began, left = time.monotonic(), None
         while time.monotonic() < began + 3.0 or left is None or left <= 0:
             assert isinstance(apply(second, Acquire("l", second.name, second.ref.process, 1, ttl=1.0, wait=False)), Taken)
-            left = read(first, "lease", 1.0, consistency="local")
+            left = seconds_left(first, granted)
             assert time.monotonic() < began + 30.0, "the node renews its lease at the new leader"
             time.sleep(0.1)  # between two attempts
         for node in (first, second):
@@ -132,7 +138,8 @@ def test_commands_take_effect_exactly_once_while_the_leader_dies() -> None:
 def test_a_lock_is_free_after_its_node_has_died() -> None:
     with LocalCluster() as cluster:
         first, second = cluster.followers
-        assert isinstance(apply(first, Acquire("l", first.name, first.ref.process, 1, ttl=1.0)), Granted)
+        granted = apply(first, Acquire("l", first.name, first.ref.process, 1, ttl=1.0))
+        assert isinstance(granted, Granted)
         wanted = Acquire("l", second.name, second.ref.process, 1, ttl=1.0, wait=False)
         assert isinstance(apply(second, wanted), Taken)
         cluster.kill(first)
@@ -156,9 +163,10 @@ def test_a_member_outside_the_quorum_has_the_state_and_can_change_it() -> None:
         try:
             cluster.wait_until(lambda: numbers(guest) == expected, what="the state on the guest")
             assert isinstance(apply(guest, PutKey("numbers", "from the guest", b"x")), Done)
-            assert isinstance(apply(guest, Acquire("l", "guest", guest.ref.process, 1, ttl=1.0)), Granted)
+            granted = apply(guest, Acquire("l", "guest", guest.ref.process, 1, ttl=1.0))
+            assert isinstance(granted, Granted)
             assert numbers(cluster["n1"]) == {**expected, "from the guest": b"x"}
-            cluster.wait_until(lambda: read(guest, "lease", 1.0, consistency="local") is not None, what="a renewal")
+            cluster.wait_until(lambda: seconds_left(guest, granted) not in (None, False), what="a renewal")
         finally:
             guest.stop()
 
@@ -233,25 +241,6 @@ def test_a_directory_of_an_earlier_version_opens_and_refuses_that_version_after_
         assert isinstance(apply(cluster["n1"], PutKey("flags", "a", b"x")), Done)
     with earlier, pytest.raises(StorageError, match="Run the newer version"):
         LocalCluster(1, directory=tmp_path)
-
-
-def test_nothing_is_changed_until_all_members_run_this_version() -> None:
-    with LocalCluster(1) as cluster:
-        leader = cluster["n1"]
-        seed = leader.ref.addresses()["gossip"]
-        config = Config(node_id="n2", raft_addr=FREE_PORT, mem_bind=FREE_PORT, mgmt_addr=FREE_PORT, seeds_csv=seed)
-        with mock.patch.object(client, "NEWEST_FORMAT", 3):
-            other = LocalNode(config, None)
-            cluster.publish("t", b"x")
-            cluster.wait_until(lambda: "n2" in leader.status().topics[0].acked, what="the first acknowledgements of n2")
-            for node in (leader, other):
-                with pytest.raises(InvalidRequest, match=r"without maps, locks and jobs \(n2\)"):
-                    apply(node, PutKey("flags", "a", b"x"))
-                assert read(node, "items", "flags") == []
-        try:
-            cluster.wait_until(lambda: isinstance(apply(other, PutKey("flags", "a", b"x")), Done), what="the upgrade is noticed")
-        finally:
-            other.stop()
 
 
 def test_a_node_whose_actors_start_slowly_continues_after_a_crash(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,6 +7,7 @@ from functools import partial
 import pytest
 
 from coterie import Cluster, Config, Overloaded
+from coterie.actors.management.requests import status_document
 from coterie.cli.output import OK, REFUSED, status_code
 from coterie.node import metrics_updater as metrics
 from coterie.node import replication
@@ -104,7 +105,7 @@ def test_the_status_names_each_limit_that_is_reached(monkeypatch):
             assert reached() == ["1 held locks", "1 holders and waiters of locks"]
         node.job(every="1h", name="only")(lambda: None)
         eventually(lambda: reached() == ["1 jobs"])
-        document = {"LeaderID": "n1", "Healthy": True, "Warnings": warned(node, " is reached")}
+        document = status_document(node.status())
         assert (status_code(document), status_code(document, work=False)) == (REFUSED, OK)
 
         node.map("m", bytes).put("k", bytes(870))

@@ -80,10 +80,6 @@ def section(heading: str) -> str:
 def test_a_program_gets_exactly_the_listed_changes(name: str, tmp_path: Path) -> None:
     rows = re.findall(r"(?m)^\| `([^`]+)` \| ([^|]+) \|", section("Five programs"))
     listed = {change for change, programs in rows if programs == "all" or name in programs.split(", ")}
-    if name == "Django" and (3, 12) <= sys.version_info < (3, 12, 3):
-        listed.add("threading._shutdown")
-    if name in ("tasks", "Django") and (3, 12) <= sys.version_info < (3, 12, 3):
-        listed.add("threading._threading_atexits")
     assert changes_by(PROGRAMS[name], tmp_path) == listed
 
 
@@ -97,26 +93,21 @@ def test_an_unstarted_cluster_leaves_the_interpreter_alone(tmp_path: Path) -> No
 import atexit, sys, threading
 shutdown = threading._shutdown
 atexit.register(lambda: print("ctypes" in sys.modules, threading._shutdown is shutdown))
-from coterie.actors.host_process import late_threads
-late_threads.REFUSES_THREADS = True  # as on Python 3.12.1
 """
     assert output_of(tmp_path, "-c", start + UNSTARTED) == "False True\n"
 
 
 def test_a_thread_that_outlives_the_main_one_can_start_threads_for_a_cluster(tmp_path: Path) -> None:
-    start = """
-import sys, threading
-from coterie.actors.host_process import late_threads
-late_threads.REFUSES_THREADS = True  # as on Python 3.12.1
-"""
     serve = """
+import threading
+
 def serve():
     threading.main_thread().join()
-    threading.Thread(target=print, args=["ctypes" in sys.modules]).start()
+    threading.Thread(target=print, args=["started"]).start()
 
 threading.Thread(target=serve).start()
 """
-    assert output_of(tmp_path, "-c", start + UNSTARTED + serve) == "True\n"
+    assert output_of(tmp_path, "-c", UNSTARTED + serve) == "started\n"
 
 
 def test_the_page_names_each_module_that_reads_frames_bytecode_or_source() -> None:

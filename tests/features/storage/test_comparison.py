@@ -9,11 +9,14 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+import grpc
 import pytest
 
 from coterie import Cluster, CoterieError, NoQuorum
+from coterie.proto.command import STATE_TOPIC
 from coterie.proto.formats import FORMAT_14
-from coterie.state.commands import encode
+from coterie.proto.generated import node_pb2
+from coterie.state.codec import encode
 from coterie.state.digests import SEGMENT
 from coterie.state.durable.commands import BEGIN_FORMAT
 from coterie.state.messages import StateCommand
@@ -22,8 +25,6 @@ from tests.support.planting import plant_value
 from tests.support.ports import free_address
 from tests.support.processes.commands import clusterctl
 from tests.support.waiting import eventually
-
-pytestmark = pytest.mark.long
 
 ODD = "is the odd replica"
 UNDECIDED = "no majority tells which is right"
@@ -63,6 +64,12 @@ class Replicas:
         """Write in a segment of its own, about which restarted replicas have an opinion too."""
         time.sleep(SEGMENT)
         self[name].store("counters").incr("orders")
+
+    def state_for_peers(self, name: str) -> list[bytes]:
+        """Ask for a copy of the shared state, as a replica that has fallen behind does."""
+        request = node_pb2.HandlerStateRequest(at_least=1, topic=STATE_TOPIC).SerializeToString()
+        with grpc.insecure_channel(self[name].config.grpc_addr, [("grpc.enable_http_proxy", 0)]) as channel:
+            return list(channel.unary_stream("/coterie.v1.Node/HandlerState")(request, timeout=60))
 
     def replace(self, name: str, *flags: str) -> subprocess.CompletedProcess[str]:
         return clusterctl("replace", "--data", str(self.root / name), *flags)
@@ -107,6 +114,18 @@ def replicas(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Replica
         yield Replicas(tmp_path, nodes)
 
 
+def test_the_odd_replica_is_found_and_gives_its_state_to_nobody(replicas: Replicas) -> None:
+    replicas.plant("c", 7)
+    replicas.increment("a")
+    eventually(lambda: ODD in replicas.warnings("c"), within=60)
+    with pytest.raises(NoQuorum, match="differs"):
+        replicas["c"].store("counters").get("orders")
+    assert eventually(lambda: replicas.count("b"), within=60) == 2
+    assert replicas.state_for_peers("b") != []
+    assert replicas.state_for_peers("c") == []
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("leads", [False, True])
 def test_the_odd_replica_stands_aside_until_the_named_command_replaces_it(
     replicas: Replicas, leads: bool, caplog: pytest.LogCaptureFixture
@@ -143,6 +162,7 @@ def test_the_odd_replica_stands_aside_until_the_named_command_replaces_it(
     assert DIFFERENCE.search(caplog.text), "the campaigns look for this in the logs"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("replicas", [{"trailing_entries": 8}], indirect=True)
 def test_no_snapshot_overwrites_the_odd_replica(replicas: Replicas, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "coterie")
@@ -164,6 +184,7 @@ def test_no_snapshot_overwrites_the_odd_replica(replicas: Replicas, caplog: pyte
     assert "no node has a snapshot" not in caplog.text
 
 
+@pytest.mark.long
 def test_two_different_replicas_serve_until_the_third_decides(replicas: Replicas) -> None:
     replicas.plant("c", 7)
     replicas["b"].stop()
@@ -178,6 +199,7 @@ def test_two_different_replicas_serve_until_the_third_decides(replicas: Replicas
     assert (replicas.count("a"), replicas.count("b")) == (2, 2)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("other", [1, 4], ids=["against the majority", "of three different ones"])
 def test_an_operator_keeps_a_replica_and_replaces_the_others_in_turn(replicas: Replicas, other: int) -> None:
     assert "knows of no replica that differs" in replicas.replace("c", "--keep").stderr

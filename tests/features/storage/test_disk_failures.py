@@ -36,7 +36,7 @@ WRITES_TOO_MUCH = """
 import os, sys
 from pathlib import Path
 from coterie import DiskFull
-from coterie.actors.disk.lmdb_env import Identity
+from coterie.actors.disk.lmdb_format import Identity
 from coterie.actors.buffer.contract import BufferWrite, StoredBatch
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.proto.record_batch import encode_batch

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import queue
 from contextlib import closing
 
 import pytest
@@ -13,9 +14,10 @@ from coterie.node.maintenance import protection
 from coterie.proto.formats import FORMAT_12
 from coterie.state.commands import EndProcess
 from coterie.state.durable.commands import BEGIN_FORMAT
-from tests.support.cores.hiding import hide
+from tests.support.cores.hiding import hide, revive
 from tests.support.cores.keys import Carts
 from tests.support.cores.salvaging import NOW, History
+from tests.support.planting import plant_value
 from tests.support.ports import free_entry
 from tests.support.processes.commands import clusterctl
 from tests.support.waiting import TIMEOUT, eventually
@@ -65,3 +67,25 @@ def test_the_work_pauses_on_a_low_disk_and_then_protects_an_idle_key(path, monke
     hide(path / "buffer", b"H", b"bob")
     with started(path) as node, pytest.raises(StorageError, match="lacks a row"):
         node.actor_operator("cart").show(key="bob")
+
+
+@pytest.mark.parametrize("few_rows", [0, protection.FEW_ROWS], ids=["large", "small"])
+def test_rows_on_an_outdated_page_get_no_copies_that_would_vouch_for_them(path, monkeypatch, few_rows):
+    monkeypatch.setattr(protection, "FEW_ROWS", few_rows)
+    with monkeypatch.context() as low_disk:
+        low_disk.setattr(protection, "dispensable_limit", lambda directory: 0)
+        with started(path) as node:
+            eventually(lambda: notice(node))
+    revive(path / "buffer", "rows 0", lambda: plant_value(path, "n1", "count-1", b"9"))
+    of_child, of_buffer, notices = [], [], queue.SimpleQueue()
+    with closing(DataDir.open(path, "n1")) as directory, closing(LmdbBuffer.open(path / "buffer", directory.identity)) as buffer:
+        buffer.report_damage(of_buffer.append)
+        before = buffer.row_tables.uncopied()
+        with closing(protection.Protection("n1", path, buffer, of_child.append, notices.put)) as work:
+            work.start()
+            while "It checks its files first" in (last := notices.get(timeout=TIMEOUT)):
+                pass
+        assert "It continues after the repair of its files" in last
+        # A child process checks a large table, and the work stops before it reads a row.
+        assert (bool(of_child), bool(of_buffer)) == (few_rows == 0, few_rows != 0)
+        assert buffer.row_tables.uncopied() == before

@@ -11,7 +11,7 @@ import pytest
 
 from coterie import Cluster, CoterieError, HandlerActor, Indeterminate, StorageError
 from coterie.actors.buffer.writer import BufferWriter
-from coterie.actors.disk.lmdb_env import seal
+from coterie.actors.disk.lmdb_format import seal
 from coterie.node.maintenance.stores import note_damage
 from coterie.state.tables import Table
 from tests.support.cores.stored import change, rows

@@ -101,14 +101,14 @@ def test_asking_about_a_task_sends_it_with_its_predecessors_in_the_key(cluster, 
 
 
 def test_a_task_is_sent_if_its_batch_ends_during_the_enqueue_of_a_thread(cluster, note, monkeypatch):
-    inside, ended, check = threading.Event(), threading.Event(), deferred.commands.check
+    inside, ended, check = threading.Event(), threading.Event(), deferred.checks.check
 
     def slow_check(command):
         inside.set()
         ended.wait()
         check(command)
 
-    monkeypatch.setattr(deferred.commands, "check", slow_check)
+    monkeypatch.setattr(deferred.checks, "check", slow_check)
     with ThreadPoolExecutor(1) as pool:
         with cluster.batch():
             enqueued = pool.submit(contextvars.copy_context().run, note.using(id="late").enqueue, 1)  # as `asyncio.to_thread` does

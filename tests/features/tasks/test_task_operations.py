@@ -15,7 +15,7 @@ from click.testing import CliRunner
 
 from coterie import LockLost, RejectRecord, TaskCancelled, current_run
 from coterie.cli import commands
-from coterie.state.commands import encode
+from coterie.state.codec import encode
 from coterie.state.messages import request, request_encoded
 from coterie.state.tasks.commands import MAX_STEP, Enqueue
 from coterie.testing import LocalCluster

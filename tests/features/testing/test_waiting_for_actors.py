@@ -72,9 +72,9 @@ class Listener(ClusterActor[None]):
 
 
 def with_actors(cluster):
-    cluster.actor(name="keys", each="key", retries=math.inf, backoff="5m")(Relay)
-    cluster.actor(name="named", retries=math.inf, backoff="5m")(Relay)
-    cluster.actor(name="final", each="key", retries=0)(Relay)
+    cluster.actor(name="keys", each="key", backoff="5m")(Relay)
+    cluster.actor(name="named", backoff="5m")(Relay)
+    cluster.actor(name="final", each="key", strict=False)(Relay)
     cluster.actor(name="listener", topics="hops")(Listener)
     return cluster
 
@@ -82,10 +82,10 @@ def with_actors(cluster):
 @pytest.fixture(scope="module", params=["in_memory", "LocalCluster"])
 def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster | LocalCluster]:
     if request.param == "in_memory":
-        with in_memory(service := with_actors(Cluster(node_id="shop"))):
+        with in_memory(service := with_actors(Cluster(node_id="shop", repl_attempts=1))):
             yield service
     else:
-        with LocalCluster() as nodes:
+        with LocalCluster(repl_attempts=1) as nodes:
             yield with_actors(nodes)
 
 
@@ -128,7 +128,7 @@ def test_several_errors_form_a_group_without_those_of_asks(cluster) -> None:
 def test_it_skips_earlier_records_and_raises_the_error_of_a_later_one(cluster) -> None:
     cluster.publish("orders.old", 1)
 
-    @cluster.actor(name="late", topics="orders.*", retries=math.inf, backoff="5m")
+    @cluster.actor(name="late", topics="orders.*", backoff="5m")
     class Late(Relay):
         def on_receive(self, message: int) -> None:
             self.save()
@@ -180,7 +180,7 @@ def test_it_waits_for_on_start_and_raises_its_error() -> None:
 
 
 def test_a_block_inherits_nothing_from_an_earlier_one() -> None:
-    service = with_actors(Cluster(node_id="twice"))
+    service = with_actors(Cluster(node_id="twice", repl_attempts=1))
     addresses = [service.actor_named(name, Relay, key="ada") for name in ("keys", "final")]
     for _ in range(2):
         with in_memory(service):

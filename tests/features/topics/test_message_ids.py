@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from unittest import mock
-
 import pytest
 
-from coterie import Cluster, Config, InvalidRequest, Publish
-from coterie.actors.management import client
+from coterie import Publish
 from coterie.testing import LocalCluster
 
 OTHERS = 70_000  # an earlier version forgot the first id after 65,536 others
@@ -26,20 +23,3 @@ def test_a_retry_is_deduplicated_after_70000_other_publishes() -> None:
                 future.get(timeout=60.0)
         assert node.publish("orders", b"pay", message_id="pay-1") == first
         assert {topic.topic: topic.seq for topic in node.status().topics} == {"orders": 1, "other": OTHERS}
-
-
-def test_join_refuses_a_server_that_cannot_read_the_log_format() -> None:
-    """The second node reports no format, like earlier versions."""
-    anywhere = "127.0.0.1:0"
-    with LocalCluster(1) as cluster:
-        leader = cluster["n1"]
-        leader.publish("orders", b"pay", message_id="pay-1")
-        seed = leader.ref.addresses()["gossip"]
-        with (
-            mock.patch.object(client, "NEWEST_FORMAT", 0),
-            Cluster(Config(node_id="n2", raft_addr=anywhere, mem_bind=anywhere, mgmt_addr=anywhere, seeds_csv=seed)) as other,
-        ):
-            raft = other.ref.addresses()["raft"]
-            cluster.wait_until(lambda: "n2" in leader.status().topics[0].acked, what="the first acknowledgements of n2")
-            with pytest.raises(InvalidRequest, match="upgrade the server"):
-                leader.join("n2", raft)

@@ -9,7 +9,8 @@ import pytest
 
 from coterie import AsyncCluster, Cluster, HandlerActor, InvalidRequest, Record, RejectRecord, ReplicationGap
 from coterie.state import maps
-from coterie.state.commands import BreakLock, Taken, decode_result
+from coterie.state.codec import decode_result
+from coterie.state.commands import BreakLock, Taken
 from coterie.state.limits import SetLimits
 from coterie.state.messages import request
 from coterie.state.positions import move_request

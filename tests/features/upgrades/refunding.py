@@ -2,7 +2,7 @@
 
 The environment has its settings. With `COTERIE_DATA`, it runs only a node. The parent directory has `books`.
 If that directory has `old_saga`, the worker runs that example of 0.9.0, and only the orders that 0.9.0 can run.
-With the argument `strict`, the orders have `strict=True` in place of `finish=True`.
+An earlier release needs the argument `finish` or `strict`, which names the option of the orders.
 """
 
 import asyncio
@@ -15,17 +15,13 @@ import coterie
 from coterie import AsyncClusterActor, Cluster, ClusterActor, DeadlineExceeded
 
 PRICE = 500
-STAGES = ("new-worker", "both-workers", "old-worker", "upgraded", "stored")  # each has a warehouse
-STRICT = "strict"  # A strict worker begins the orders of this further stage.
+STAGES = ("new-worker", "both-workers", "old-worker", "upgraded", "stored")  # Each stage has a warehouse.
 
 
 def note_attempt(order: ClusterActor[str] | AsyncClusterActor[str]) -> None:
-    """Record which rules an attempt follows, or that an earlier version runs it."""
-    rules = "earlier"
-    if hasattr(coterie, "PathChanged"):
-        rules = "strict" if order.node.patched("rules") else "finish"
+    """Record the version that runs an attempt."""
     with Path("..", "accounts", f"{order.key}.attempts").open("a") as file:
-        print(rules, file=file)
+        print(coterie.__version__, file=file)
 
 
 class Warehouse(ClusterActor[int]):
@@ -105,17 +101,17 @@ if __name__ == "__main__":
             from books import Books
 
             books = Books(Path("..", "accounts"))
+            rules = dict.fromkeys(sys.argv[1:], True)
             has_saga = Path("..", "old_saga").exists()
             if has_saga:
                 from old_saga import app
 
                 app.bank = books
                 for cls in (app.Order, app.Payment, app.Shipment):
-                    cluster.register(cls, name=cls.__name__.lower(), each="key", finish=True)
-            rules = {"strict": True} if "strict" in sys.argv else {"finish": True}
+                    cluster.register(cls, name=cls.__name__.lower(), each="key", **rules)
             for name, cls in (CLASSES if has_saga else CLASSES | WITH_ROWS).items():
                 cluster.register(cls, name=name, each="key", backoff=3600, **rules)  # so the test decides who runs a retry
-            for stage in (*STAGES, STRICT):
+            for stage in STAGES:
                 cluster.register(Warehouse, name=stage, each="cluster")
         print("registered all", flush=True)
         signal.pause()

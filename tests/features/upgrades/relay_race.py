@@ -1,18 +1,20 @@
-"""Actors whose one call outlasts many processes. Version 0.7.0 can run this too.
+"""Actors whose one call passes several gates. Version 0.7.0 can run this too.
 
-The arguments are `node` or `runners`, and the settings as JSON.
+The program leaves each call at the first gate without a process. Its arguments are the settings as JSON, and a file for the mails.
 """
 
 import asyncio
 import json
 import signal
 import sys
+import time
 from dataclasses import dataclass
 from pathlib import Path
 
 from coterie import AsyncClusterActor, Cluster, ClusterActor
 
 LEGS = 6
+OPEN_GATES = 3
 
 
 @dataclass
@@ -34,18 +36,16 @@ def mail(path: str, runner: str) -> int:
 
 
 class Plain(ClusterActor[list[int]]):
-    def race(self, runner: str) -> None:
+    def race(self, runner: str, mails: str) -> None:
+        if hasattr(self.node, "step"):
+            assert self.node.step("mail", mail, mails, runner) == 7
         for leg in range(LEGS):
             self.state += [self.node.actor_named("ledger", Ledger, key=runner).ask(Ledger.add, Baton(leg)) for _ in range(2)]
             self.node.actor_named(f"gate{leg}", Ledger, key=runner).ask(Ledger.add, baton=Baton(leg))
 
-    def report(self, runner: str, path: str) -> None:
-        sent = self.node.step("mail", mail, path, runner) if hasattr(self.node, "step") else mail(path, runner)
-        self.state = [sent, self.node.actor_named(f"gate{LEGS}", Ledger, key=runner).ask(Ledger.add, Baton(LEGS))]
-
 
 class Awaiting(AsyncClusterActor[list[int]]):
-    async def race(self, runner: str) -> None:
+    async def race(self, runner: str, mails: str) -> None:
         ledger = self.node.actor_named("ledger", Ledger, key=runner)
         for leg in range(LEGS):
             self.state += await asyncio.gather(ledger.ask(Ledger.add, Baton(leg)), ledger.ask(Ledger.add, Baton(leg), memo="again"))
@@ -54,9 +54,25 @@ class Awaiting(AsyncClusterActor[list[int]]):
 
 RUNNERS = {"plain": (Plain, None), "plain-key": (Plain, "k"), "awaiting": (Awaiting, None), "awaiting-key": (Awaiting, "k")}
 
+
+def register(cluster: Cluster, gates: int) -> None:
+    """Register the runners, their ledger, and the first gates."""
+    for name in ("ledger", *(f"gate{leg}" for leg in range(gates))):
+        cluster.register(Ledger, name=name, each="key")
+    for name, (cls, key) in RUNNERS.items():
+        cluster.register(cls, name=name, each=key and "key")
+
+
 if __name__ == "__main__":
-    with Cluster(**json.loads(sys.argv[2])) as cluster:
-        for name, (cls, key) in RUNNERS.items() if sys.argv[1] == "runners" else ():
-            cluster.register(cls, name=name, each=key and "key")
-        print("registered all", flush=True)
+    settings = json.loads(sys.argv[1])
+    Path(sys.argv[2]).touch()
+    with Cluster(**settings) as cluster:
+        register(cluster, gates=LEGS)  # This gives each gate a mailbox.
+    with Cluster(**settings) as cluster:
+        register(cluster, gates=OPEN_GATES)
+        for name, (cls, key) in RUNNERS.items():
+            cluster.actor_named(name, cls, key=key).tell(cls.race, name, sys.argv[2])
+        while (f"gate{OPEN_GATES}", len(RUNNERS)) not in [(each.name, each.waiting) for each in cluster.status().actors or ()]:
+            time.sleep(0.05)
+        print("all wait at the gate", flush=True)
         signal.pause()

@@ -1,8 +1,7 @@
-"""The examples of earlier releases run unchanged with the current code."""
+"""The examples of the previous release run unchanged with the current code."""
 
 from __future__ import annotations
 
-import ast
 import contextlib
 import functools
 import io
@@ -17,24 +16,23 @@ from pathlib import Path
 import httpx
 import pytest
 
-from tests.support.ports import free_address, free_port
+from tests.support.ports import free_port
 from tests.support.processes.commands import ROOT, Program
-from tests.support.releases import COMMITS, FIRST, PREVIOUS, RELEASED
-from tests.support.waiting import eventually
+from tests.support.releases import COMMITS, PREVIOUS
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.integration]
 
-RELEASES = (FIRST, RELEASED, *COMMITS.values())
+COMMIT = COMMITS[PREVIOUS]
 SUBSCRIPTIONS = ("test_app", "bank", "models", "settings", "tasks", "views", "wsgi", "migrations/0001_initial")
 TIMEOUT = 120.0
 
 
 @functools.cache
-def examples_of(commit: str) -> dict[str, bytes]:
-    """Return the programs, web pages and settings in `examples`, or none if the clone lacks the commit."""
-    archive = subprocess.run(["git", "archive", commit, "examples"], cwd=ROOT, capture_output=True, check=False)
+def examples() -> dict[str, bytes]:
+    """Return the programs, web pages and settings in `examples`."""
+    archive = subprocess.run(["git", "archive", COMMIT, "examples"], cwd=ROOT, capture_output=True, check=False)
     if archive.returncode:
-        return {}
+        pytest.skip(f"this takes a git clone that has commit {COMMIT}")
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
         return {each.name: files.extractfile(each).read() for each in files if each.name.endswith((".py", ".html", ".ini"))}
 
@@ -49,7 +47,7 @@ def started(folder: Path, *arguments: str) -> Iterator[Program]:
 
 
 def output_of(folder: Path, *arguments: str) -> list[str]:
-    with (folder / "output").open("w+") as output:  # buffered, because the first demo fails if the lines of two threads mix
+    with (folder / "output").open("w+") as output:
         process = subprocess.Popen([sys.executable, "-m", *arguments], cwd=folder, stdout=output, stderr=output, start_new_session=True)
         try:
             assert process.wait(TIMEOUT) == 0, (folder / "output").read_text()
@@ -58,13 +56,6 @@ def output_of(folder: Path, *arguments: str) -> list[str]:
                 os.killpg(process.pid, signal.SIGKILL)
             process.wait()
     return (folder / "output").read_text().splitlines()
-
-
-def hello(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    lines = output_of(folder, "examples.hello")
-    assert [line for line in lines if line.startswith(("hello", "published"))] == ["hello world", "published as number 1 of greetings"]
-    # The first version stops without waiting for its handler, so it may miss the record, with its own release too.
-    assert "greetings: hello, cluster" in lines or 'acks="all"' not in (folder / "examples" / "hello.py").read_text()
 
 
 def demo(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -77,19 +68,6 @@ def its_tests(folder: Path, monkeypatch: pytest.MonkeyPatch, path: str) -> None:
 
 def its_django_tests(folder: Path, monkeypatch: pytest.MonkeyPatch, path: str) -> None:
     assert "passed" in output_of(folder, "pytest", "-q", path)[-1]
-
-
-def fastapi_app(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for name, value in {"ID": "n1", "BOOTSTRAP": "1", **{name: free_address() for name in ("RAFT_ADDR", "MEM_BIND", "MGMT_ADDR")}}.items():
-        monkeypatch.setenv(f"COTERIE_{name}", value)
-    port = free_port()
-    client = httpx.Client(base_url=f"http://127.0.0.1:{port}", trust_env=False, timeout=TIMEOUT)
-    with client, started(folder, "uvicorn", "examples.fastapi_app:app", "--port", str(port)) as program:
-        program.wait_line("Uvicorn running on", TIMEOUT)
-        assert client.post("/orders/o1").json()["seq"] == 1
-        eventually(lambda: client.get("/orders").json() == ["o1"], "the order is listed", within=TIMEOUT)
-        assert client.post("/reserve/7").json() == {"answer": "reserve 7"}
-        assert program.stop(signal.SIGINT, TIMEOUT) in (0, -signal.SIGINT) and "Traceback" not in program.text, program.text
 
 
 def first_node(count: int) -> tuple[list[int], tuple[str, ...]]:
@@ -128,54 +106,29 @@ def actor_service(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 CHECKS = {
     ("demo.py", "demo_host.py", "three_node_service.py"): demo,
     ("actor_service.py", "three_node_service.py"): actor_service,
-    ("hello.py",): hello,
-    ("fastapi_app.py",): fastapi_app,
     ("kv.py", "three_node_service.py"): kv,
     ("leader_job.py", "three_node_service.py"): leader_job,
     ("test_with_cluster.py",): functools.partial(its_tests, path="examples/test_with_cluster.py"),
     ("shop/test_app.py", "shop/app.py"): functools.partial(its_tests, path="examples/shop/test_app.py"),
     ("chat/test_app.py", "chat/app.py", "chat/model.py", "chat/agent.py"): functools.partial(its_tests, path="examples/chat/test_app.py"),
     ("fleet/test_app.py", "fleet/app.py"): functools.partial(its_tests, path="examples/fleet/test_app.py"),
-    ("saga/test_app.py", "saga/app.py", "saga/bank.py", "saga/courier.py"): functools.partial(its_tests, path="examples/saga/test_app.py"),
+    ("saga/test_app.py", "saga/app.py", "saga/bank.py", "saga/courier.py", "saga/manager.py"): functools.partial(
+        its_tests, path="examples/saga/test_app.py"
+    ),
     ("tutorial/test_app.py", "tutorial/app.py"): functools.partial(its_tests, path="examples/tutorial/test_app.py"),
     tuple(f"subscriptions/{name}.py" for name in SUBSCRIPTIONS): functools.partial(its_django_tests, path="examples/subscriptions"),
 }
 
 
-def code_of(source: bytes) -> str:
-    """Return a program without its comments and docstrings, which change more often than its code."""
-    tree = ast.parse(source)
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Module | ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef) and ast.get_docstring(node):
-            node.body[0] = ast.Pass()
-    return ast.dump(tree)
-
-
-def versions() -> list[object]:
-    """Return each version of each example, with the latest release that has it. CI runs those of the previous release."""
-    found = {}
-    for names in CHECKS:
-        for commit in reversed(RELEASES):
-            marks = [pytest.mark.integration] if commit == COMMITS[PREVIOUS] else []
-            sources = tuple(examples_of(commit).get(f"examples/{name}", b"") for name in names)
-            if sources[0]:  # its other files may have come later
-                found.setdefault((names, *map(code_of, sources)), pytest.param(commit, names, id=f"{names[0]}-{commit}", marks=marks))
-    return list(found.values())
-
-
-@pytest.mark.integration
-@pytest.mark.parametrize("commit", RELEASES)
-def test_every_example_of_a_release_has_a_check(commit: str) -> None:
-    if not examples_of(commit):
-        pytest.skip(f"this takes a git clone that has commit {commit}")
-    assert {path for path, source in examples_of(commit).items() if not path.endswith(("__init__.py", ".html", ".ini"))} <= {
+def test_every_example_has_a_check() -> None:
+    assert {path for path, source in examples().items() if not path.endswith(("__init__.py", ".html", ".ini"))} <= {
         f"examples/{name}" for names in CHECKS for name in names
     }
 
 
-@pytest.mark.parametrize(("commit", "names"), versions())
-def test_an_earlier_example_runs(commit: str, names: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for path, source in examples_of(commit).items():
+@pytest.mark.parametrize("names", CHECKS, ids=lambda names: names[0])
+def test_an_earlier_example_runs(names: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for path, source in examples().items():
         (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / path).write_bytes(source)
     monkeypatch.setenv("PYTHONPATH", f"{tmp_path}:{ROOT}")  # the earlier examples, with the current package

@@ -1,38 +1,29 @@
-"""Upgrade hosts from earlier versions, one by one and under load."""
+"""Upgrade hosts from the previous release, one by one and under load."""
 
 from __future__ import annotations
 
 import random
 import signal
-import sys
 from collections import Counter
 from pathlib import Path
 
 import pytest
 
-from coterie import Cluster, ClusterActor, RegisterHandler, VersionMismatch
 from tests.chaos.campaign import Campaign
 from tests.chaos.cluster import ChaosCluster
 from tests.chaos.histories import read_operations
 from tests.chaos.hosts import Host
 from tests.chaos.upgrades import leave_behind, make_leader, runs_from, use_shared_state, with_current_clients
 from tests.support.authority import Authority, Files
-from tests.support.ports import free_address
-from tests.support.processes.commands import Program
 from tests.support.processes.failover import first_write
 from tests.support.processes.nodes import CommandFailed, Node
-from tests.support.releases import FIRST, RELEASED, checkout
+from tests.support.releases import COMMITS, PREVIOUS, checkout
 from tests.support.waiting import eventually
 
 
 @pytest.fixture(scope="module")
-def earlier(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return checkout(FIRST, tmp_path_factory.mktemp("earlier"))
-
-
-@pytest.fixture(scope="module")
 def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return with_current_clients(checkout(RELEASED, tmp_path_factory.mktemp("released")))
+    return with_current_clients(checkout(COMMITS[PREVIOUS], tmp_path_factory.mktemp("released")))
 
 
 def form_quorum(cluster: ChaosCluster, leader: Host, follower: Host) -> None:
@@ -64,12 +55,10 @@ def upgrade(cluster: ChaosCluster, node: Host, source: Path = Node.source) -> No
 @pytest.mark.long
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("secured", [False, True], ids=["plain", "TLS"])
-def test_a_rolling_upgrade_under_load_loses_no_acknowledged_record(tmp_path: Path, earlier: Path, secured: bool) -> None:
+def test_a_rolling_upgrade_under_load_loses_no_acknowledged_record(tmp_path: Path, released: Path, secured: bool) -> None:
     """Clients on every node publish, apply commands and read.
 
     Their histories must be linearizable, and equal on all nodes.
-
-    With TLS, the certificates name the node ids, as `clusterctl tls init` always did. Only the current version verifies them.
     """
 
     cluster = ChaosCluster(tmp_path, 3, None, 0.2, trailing_entries=10)  # a short log, so that the versions also exchange snapshots
@@ -81,7 +70,7 @@ def test_a_rolling_upgrade_under_load_loses_no_acknowledged_record(tmp_path: Pat
             node.config |= Files(tmp_path / f"{node.name}-tls", authority.pem, authority.issue(node.name)).config()
     try:
         for node in cluster.nodes:
-            node.install(earlier, workers=1)
+            node.install(released)
         cluster.start()
         cluster.begin_clients(cluster.workers())
         campaign = Campaign(cluster, random.Random(0), print, ())
@@ -107,22 +96,12 @@ def begin_tasks(host: Host) -> None:
         worker.ask("tasks-begin", path=str(worker.history_path.with_suffix(".tasks")))
 
 
-def refuses_tasks(host: Host, *old: Host) -> None:
-    """Check that `enqueue` names exactly the old nodes."""
-    with pytest.raises(CommandFailed) as refused:
-        host.ask("enqueue", label="early")
-    assert refused.value.name == "InvalidRequest"
-    assert f"without tasks ({', '.join(node.name for node in old)})" in refused.value.text
-
-
 @pytest.mark.long
 @pytest.mark.timeout(400)
 def test_a_rolling_upgrade_keeps_maps_locks_and_jobs_and_ends_with_tasks(tmp_path: Path, released: Path) -> None:
     """Beside the records and commands above, all workers put keys with and without `ttl`, take a lock and run a job.
 
     Each version leads while the other one follows, and the checks compare the maps of old and new nodes.
-
-    The new workers define a task at once. An old node would stop at the first command for tasks, and fail those checks.
     """
     # A short log and frequent states, so that the versions exchange snapshots with the shared state.
     cluster = ChaosCluster(tmp_path, 3, None, 0.6, trailing_entries=10, command_snapshot_every=100)
@@ -146,23 +125,17 @@ def test_a_rolling_upgrade_keeps_maps_locks_and_jobs_and_ends_with_tasks(tmp_pat
         eventually(lambda: first.name in {sender for _, sender in second.snapshots()}, "a new node installs the snapshot of an old one")
         begin_tasks(second)
         form_quorum(cluster, first, second)
-        refuses_tasks(second, first, third)
         check_and_continue()
         form_quorum(cluster, second, third)
-        refuses_tasks(second, first, third)
         upgrade(cluster, third, released)  # an ordinary restart
         eventually(lambda: second.name in {sender for _, sender in third.snapshots()}, "an old node installs the snapshot of a new one")
         upgrade(cluster, third)
         begin_tasks(third)
         make_leader(cluster, second)
-        refuses_tasks(third, first)
         check_and_continue()
         make_leader(cluster, first)
-        refuses_tasks(third, first)
         upgrade(cluster, first)  # the last old node stops while it leads
         begin_tasks(first)
-        with pytest.raises(CommandFailed, match="UnknownTask"):
-            first.ask("task-status", label="early")
         assert all(node.ask("enqueue", label=f"from {node.name}") > 0 for node in cluster.nodes)
         use_shared_state(cluster)
         campaign.check()
@@ -217,40 +190,10 @@ def test_a_worker_shares_the_node_of_another_version(tmp_path: Path, released: P
         assert host.node_pid() == node
         if old_node:
             guest.ask("tasks-begin", path=str(tmp_path / "guest.tasks"))
-            for command in ("enqueue", "task-status"):
-                with pytest.raises(CommandFailed, match=r"InvalidRequest: .* without tasks \(n1\)"):
-                    guest.ask(command, label="early")
+            assert guest.ask("enqueue", label="early") > 0
             finish_deploy(cluster, host)
             campaign.check()
     finally:
         cluster.close()
     outcomes = Counter((operation.kind, operation.outcome) for operation in read_operations([guest.history_path]))
     assert outcomes["append", "ok"] > 10 and outcomes["put", "ok"] > 3, outcomes
-
-
-@pytest.mark.long
-def test_a_class_waits_until_the_last_node_of_0_5_0_is_upgraded(tmp_path: Path) -> None:
-    class Counter(ClusterActor[int]):
-        def on_receive(self, message: int) -> int:
-            self.state += message
-            return self.state
-
-    gossip = free_address()
-    flags = ["--id", "n1", "--data", str(tmp_path / "n1"), "--bootstrap", "--auto-join", "--mem-bind", gossip]
-    command = (sys.executable, "-m", "coterie", "run", *flags, "--raft-addr", free_address(), "--mgmt-addr", free_address())
-    addresses = {name: free_address() for name in ("raft_addr", "mem_bind", "mgmt_addr")}
-    n1 = Program(*command, cwd=checkout("14081bf0", tmp_path / "old"))
-    try:
-        n1.wait_line("is running", 60)
-        with Cluster(node_id="n2", data_dir=tmp_path / "n2", seeds_csv=gossip, request_timeout=60, **addresses) as n2:
-            n2.store("ready", int).put("ready", 1)
-            assert n2.ref.ask(RegisterHandler(Counter, name="counter", topics="numbers", start_at="oldest"))
-            n2.publish("numbers", 40)
-            with pytest.raises(VersionMismatch, match="n1"):
-                n2.actor_named("counter").tell(100)
-            assert n1.stop() == 0
-            n1 = Program(*command)
-            eventually(lambda: any(actor.state_bytes for actor in n2.status(local=True).actors), within=60)
-            assert n2.actor_named("counter").ask(2) == 42
-    finally:
-        n1.kill()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 import time
@@ -14,7 +15,7 @@ import pytest
 from coterie import __version__
 from tests.support.processes.commands import ROOT
 from tests.support.processes.services import ALONE
-from tests.support.releases import COMMITS, PREVIOUS, checkout, with_previous
+from tests.support.releases import COMMITS, PREVIOUS, checkout
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.long
@@ -39,9 +40,9 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.parametrize("version", with_previous("0.6.0", "0.7.0", "0.8.0", "0.9.0"))
-def test_a_worker_of_an_earlier_release_runs_tasks_in_children_of_this_version(tmp_path: Path, version: str) -> None:
-    checkout(COMMITS[version], tmp_path)
+@pytest.mark.integration
+def test_a_worker_of_the_previous_release_runs_tasks_in_children_of_this_version(tmp_path: Path) -> None:
+    checkout(COMMITS[PREVIOUS], tmp_path)
     (tmp_path / "program.py").write_text(PROGRAM)
     command = [sys.executable, "program.py", str(ROOT / "coterie"), json.dumps(ALONE)]
     ran = subprocess.run(
@@ -114,46 +115,18 @@ def test_a_node_of_the_previous_release_checks_and_backs_up_its_files_and_stops_
     assert command("check", "data")["sound"]
 
 
-PICKLES = """
-import pickle, sys
-from typing import get_type_hints
-import coterie
-from coterie import maps, tasks
-
-class SoldOut(coterie.HandlerFailed):
-    def __init__(self, sku):
-        super().__init__(f"no {sku}")
-        self.sku = sku
-
-class Stock(coterie.ClusterActor[int]):
-    def take(self) -> None:
-        raise SoldOut("book")
-
-def values():
-    from coterie.actors.service.actors.encoding.failures import error_of, reply_for
-
-    entry = maps.Entry(*range(len(get_type_hints(maps.Entry))))
-    kinds = coterie.ActorRun, coterie.FollowedRow, coterie.ImportResult, coterie.TaskFailure, maps.Deleted, maps.Expired, maps.Put, maps.Snapshot
-    snapshot = maps.Snapshot(maps.Values({'a': 1}), 3)
-    return [entry, snapshot, tasks.Progress(1, 2, 'half'), coterie.CancelOutcome.TOO_LATE, *kinds, error_of("stock", reply_for(SoldOut("book")))]
-
-if sys.argv[1] == "dump":
-    sys.stdout.buffer.write(pickle.dumps(values()))
-else:
-    *loaded, error = pickle.loads(sys.stdin.buffer.read())
-    assert loaded == values()[:-1], loaded
-    assert (isinstance(error, SoldOut), error.sku, str(error)) == (True, "book", "no book")
-    print(coterie.__version__)
-"""
+WRITE = "import json; from tools.make_stored_classes import document; print(json.dumps(document()))"
+READ = "import coterie, json, sys; from tools.make_stored_classes import check; check(json.load(sys.stdin)); print(coterie.__version__)"
 
 
 @pytest.mark.integration
-def test_the_previous_release_and_this_version_read_each_others_pickles(tmp_path: Path) -> None:
-    def run(folder: Path, action: str, given: bytes = b"") -> bytes:
-        ran = subprocess.run([sys.executable, "-c", PICKLES, action], cwd=folder, input=given, capture_output=True, check=False)
-        assert ran.returncode == 0, ran.stderr.decode()
-        return ran.stdout
+def test_the_previous_release_and_this_version_read_each_others_pickles_and_errors(tmp_path: Path) -> None:
+    def run(folder: Path, program: str, given: str = "") -> str:
+        ran = subprocess.run([sys.executable, "-c", program], cwd=folder, input=given, capture_output=True, text=True, check=False)
+        assert ran.returncode == 0, ran.stderr
+        return ran.stdout.strip()
 
     earlier = checkout(COMMITS[PREVIOUS], tmp_path)
-    assert run(earlier, "load", run(ROOT, "dump")).decode().strip() == PREVIOUS
-    assert run(ROOT, "load", run(earlier, "dump")).decode().strip() == __version__
+    shutil.copy(ROOT / "tools" / "make_stored_classes.py", earlier / "tools")
+    assert run(earlier, READ, run(ROOT, WRITE)) == PREVIOUS
+    assert run(ROOT, READ, run(earlier, WRITE)) == __version__

@@ -10,7 +10,7 @@ import pytest
 from coterie import Cluster, ClusterActor, Config, RejectRecord, cli
 from tests.support.ports import free_address
 from tests.support.processes.programs import running
-from tests.support.releases import checkout
+from tests.support.releases import COMMITS, checkout
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.long
@@ -50,7 +50,7 @@ class Till(ClusterActor[int]):
 
 @pytest.fixture(scope="module")
 def old(tmp_path_factory):
-    return checkout("838e38c6", tmp_path_factory.mktemp("old"))
+    return checkout(COMMITS["0.7.0"], tmp_path_factory.mktemp("old"))
 
 
 def run_old(old, tmp_path, ending=""):

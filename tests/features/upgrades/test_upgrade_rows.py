@@ -1,4 +1,4 @@
-"""Rows stay whole through a rolling upgrade. They wait for the last node of 0.9.0, whose workers run the keys without rows."""
+"""Rows stay whole through a rolling upgrade."""
 
 from __future__ import annotations
 
@@ -12,9 +12,8 @@ import pytest
 
 from coterie import Cluster, __version__
 from tests.features.upgrades import with_rows
-from tests.features.upgrades.hosts import HOSTS, WAIT, Hosts, worker
-from tests.features.upgrades.with_rows import Counter, Diary, Notes
-from tests.support.processes.nodes import Node
+from tests.features.upgrades.hosts import HOSTS, WAIT, Hosts
+from tests.features.upgrades.with_rows import Diary
 from tests.support.releases import COMMITS, PREVIOUS, checkout
 from tests.support.waiting import eventually
 
@@ -75,40 +74,4 @@ def test_rows_are_written_and_followed_through_a_rolling_upgrade_from_the_previo
             diary = client.actor_named("diary", Diary, key=key)
             assert diary.rows(Diary.texts).items(limit=count + 1) == [*texts, (count, LAST)], key
             assert diary.rows(Diary.latest).items() == [(f"text {count - 1}", count - 1), (LAST, count)], key
-        assert not client.dead_letters().letters
-
-
-def test_rows_wait_for_the_last_node_and_never_reach_an_earlier_worker(tmp_path: Path) -> None:
-    old = checkout(COMMITS["0.9.0"], tmp_path / "old")
-    with contextlib.ExitStack() as stack:
-        hosts = Hosts(tmp_path, stack, with_rows)
-        for host in HOSTS:
-            hosts.launch(host, old if host == "c" else Node.source)
-        client = stack.enter_context(Cluster(hosts=hosts.entries, secret=hosts.secret, request_timeout=WAIT))
-        eventually(lambda: client.status().may_fail == 1, within=WAIT)
-        counter = client.actor_named("counter", Counter, key="ada")
-        ada = client.actor_named("notes", Notes, key="ada")
-
-        def wait_stuck(reason: str) -> None:
-            eventually(lambda: reason in (client.actor_operator("notes").show(key="ada").get("reason") or ""), reason, within=WAIT)
-
-        with worker(hosts, "old-1", old, "counter"), worker(hosts, "new", Node.source, "notes"):
-            for text in "abc":
-                ada.tell(Notes.add, text)
-            wait_stuck("need version 0.10.0 on all nodes")
-            assert counter.ask(Counter.add) == (1, False)
-            assert counter.using(message_id="7").ask(Counter.headers) is None  # it might pass them on to an HTTP client
-            hosts.deploy("c")
-            assert ada.ask(Notes.add, "d")
-            assert counter.ask(Counter.add) == (2, False)
-
-        with worker(hosts, "old-2", old, "notes"):
-            ada.tell(Notes.add, "e")
-            wait_stuck("it has rows that version 0.9.0 can't read")
-            assert not client.actor_named("notes", Notes, key="bob").ask(Notes.add, "without rows")
-            client.register(Notes, name="notes", each="key")
-            assert all(ada.ask(Notes.add, text) for text in "fghij")
-
-        assert ada.rows(Notes.notes).items() == list(enumerate("abcdefghij", 1))
-        assert ada.state() == 10
         assert not client.dead_letters().letters

@@ -1,4 +1,4 @@
-"""Upgrade hosts from the versions with tasks, one by one, under the load of all features."""
+"""Upgrade hosts from the previous release, one by one, under the load of all features."""
 
 from __future__ import annotations
 
@@ -13,19 +13,16 @@ from coterie.proto.formats import NEWEST_FORMAT
 from tests.chaos.campaign import Campaign
 from tests.chaos.clients import LISTS
 from tests.chaos.cluster import ChaosCluster
-from tests.chaos.full import has_tables
 from tests.chaos.hosts import Host, Worker
 from tests.chaos.task_checks import Outage, check_tasks, read_tasks
 from tests.chaos.tasks import DRAINING, TaskCluster, check_log
 from tests.chaos.upgrades import leave_behind, make_leader, runs_from, stored_format, use_shared_state, with_current_clients
 from tests.support.lines import complete_lines
-from tests.support.processes.nodes import CommandFailed, Node
-from tests.support.releases import COMMITS, checkout, with_previous
+from tests.support.processes.nodes import Node
+from tests.support.releases import COMMITS, PREVIOUS, checkout
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
-BEFORE_STORES = ("0.2.0", "0.3.0")
-BEFORE_ACTORS = (*BEFORE_STORES, "0.4.0", "0.5.0")
 TASKS = 600  # at least
 STEP = 50  # tasks between two steps
 
@@ -127,13 +124,12 @@ class BusyCampaign(Campaign):
     check_log = staticmethod(check_log)
 
 
-@pytest.mark.parametrize("release", with_previous(*COMMITS))
-def test_a_rolling_upgrade_loses_no_task_record_or_key_and_keeps_locks_and_jobs(tmp_path: Path, release: str) -> None:
+@pytest.mark.integration
+def test_a_rolling_upgrade_loses_no_task_record_or_key_and_keeps_locks_and_jobs(tmp_path: Path) -> None:
     """Each version leads while the other follows. A new worker uses an old node, and at the end an old worker uses a new one."""
-    old = with_current_clients(checkout(COMMITS[release], tmp_path / "old"))
+    old = with_current_clients(checkout(COMMITS[PREVIOUS], tmp_path / "old"))
     # A short log and frequent states, so that the versions exchange snapshots with tasks.
-    kind = BusyCluster if release in BEFORE_ACTORS else ClusterWithActors if release == "0.6.0" else ClusterWithKeys
-    cluster = kind(tmp_path, 3, None, 1.0, trailing_entries=10, command_snapshot_every=100)
+    cluster = ClusterWithKeys(tmp_path, 3, None, 1.0, trailing_entries=10, command_snapshot_every=100)
     campaign = BusyCampaign(cluster, random.Random(0), print, ())
     first, second, third = cluster.nodes
     outages = []
@@ -181,13 +177,9 @@ def test_a_rolling_upgrade_loses_no_task_record_or_key_and_keeps_locks_and_jobs(
         replace(third)
         make_leader(cluster, first)
         use_shared_state(cluster)
-        if release not in BEFORE_STORES:
-            assert third.ask("use-store") == "value"
-            replace(third, old)  # going back works until the last node is upgraded
-            replace(third)
-        else:
-            with pytest.raises(CommandFailed, match=r"InvalidRequest: .*\(n1\)"):
-                third.ask("use-store")
+        assert third.ask("use-store") == "value"
+        replace(third, old)  # going back works until the last node is upgraded
+        replace(third)
         replace(first, guest=old)
         assert not any(runs_from(node, old) for node in cluster.nodes)
         assert third.ask("use-store") == "value", "stores work"
@@ -198,16 +190,13 @@ def test_a_rolling_upgrade_loses_no_task_record_or_key_and_keeps_locks_and_jobs(
         cluster.enqueue(0, 0.0)
         cluster.each(lambda worker: worker.ask("tasks-enqueued", wait=DRAINING), cluster.workers())
         campaign.check()
-        if isinstance(cluster, ClusterWithActors):
-            cluster.check_actors(release)
+        cluster.check_actors(PREVIOUS)
         first.ask("tasks-done", wait=DRAINING + 10, within=DRAINING)
         tasks = read_tasks(tmp_path.glob("*.tasks"))
         results = [node.ask("task-results", wait=DRAINING, ids=[task.id for task in tasks if task.id]) for node in cluster.nodes]
     finally:
         cluster.close()
-    assert all(has_tables(node.data) for node in cluster.nodes), "format 8 has begun"
-    if isinstance(cluster, ClusterWithActors):
-        assert [stored_format(node) for node in cluster.nodes] == [NEWEST_FORMAT] * 3
+    assert [stored_format(node) for node in cluster.nodes] == [NEWEST_FORMAT] * 3
     assert results[0] == results[1] == results[2], "the nodes have applied the log differently"
     figures = check_tasks(tasks, results[0], outages)
     print(dict(figures), *campaign.figures.lines(), sep="\n")

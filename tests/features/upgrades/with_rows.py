@@ -1,4 +1,4 @@
-"""A worker whose notes have rows if its version has them. Its arguments name the classes to run."""
+"""A worker with a counter and a diary. Its arguments name the classes to run."""
 
 import signal
 import sys
@@ -6,35 +6,18 @@ import sys
 import coterie
 from coterie import Cluster, ClusterActor
 
-HAS_ROWS = hasattr(coterie, "Rows")
-
 
 class Counter(ClusterActor[int]):
-    def add(self) -> tuple[int, bool]:
+    def add(self) -> int:
         self.state += 1
-        return self.state, HAS_ROWS
-
-    def headers(self) -> dict[str, str] | None:
-        return self.record.headers
-
-
-class Notes(ClusterActor[int]):
-    if HAS_ROWS:
-        notes = coterie.Rows[int, str]()
-
-    def add(self, text: str) -> bool:
-        self.state += 1
-        if HAS_ROWS:
-            self.notes.append(text)
-        return HAS_ROWS
+        return self.state
 
 
 class Diary(ClusterActor[int]):
     """Appends each text, and keeps the numbers of the latest two. Its replies name the version that has run."""
 
-    if HAS_ROWS:
-        texts = coterie.Rows[int, str]()
-        latest = coterie.Rows[str, int]()
+    texts = coterie.Rows[int, str]()
+    latest = coterie.Rows[str, int]()
 
     def write(self, text: str) -> tuple[int, str]:
         self.state += 1
@@ -48,6 +31,6 @@ if __name__ == "__main__":
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())
     with Cluster.from_env() as cluster:
         for name in sys.argv[1:]:
-            cluster.register({"counter": Counter, "notes": Notes, "diary": Diary}[name], name=name, each="key")
+            cluster.register({"counter": Counter, "diary": Diary}[name], name=name, each="key")
         print("registered all", flush=True)
         signal.pause()

@@ -1,4 +1,4 @@
-"""Lists the programs: a body that fails, in a frame that reacts. Each has up to three waits.
+"""Lists the programs that fail: a body, in a frame that reacts to its error.
 
 A program is the text of a method. For example, `step("a", "refuses")` is a step whose service behaves like `SERVICES["refuses"]`.
 `world.Calls` has the names that it uses. They note what they raise, and so does `watch`.
@@ -39,7 +39,7 @@ SERVICES: Final = {
     "just misses": Service(LIMIT - 2.5 * LATENCY),  # the timeout fires while its result is being stored
     "is down": Service(2.0, "ConnectionError", runs=5),
     "takes": Service(1.0, runs=1000),
-    "stays down": Service(2.0, "ConnectionError", runs=8),  # This outlasts the time for which a strict coroutine stays in its process.
+    "stays down": Service(2.0, "ConnectionError", runs=8),  # This outlasts the time for which a coroutine stays in its process.
 }
 
 
@@ -49,7 +49,6 @@ Script = tuple[tuple[float, int | str], ...]  # Each signal has its time in seco
 class Program(NamedTuple):
     text: str
     is_async: bool
-    is_strict: bool = False
     deployed: str = ""  # The text that replaces `text` at the fault of a run, if any.
     may_depart: bool = False  # Whether a retry may take another path, by chance or through its deploy.
     signals: Script | None = None  # The signals for the wait "a". It is None unless the program is in `waiting_grammar`.
@@ -57,7 +56,7 @@ class Program(NamedTuple):
     @property
     def id(self) -> str:
         signals = "" if self.signals is None else repr(self.signals)
-        return hashlib.sha256((self.source + self.deployed + "strict" * self.is_strict + signals).encode()).hexdigest()[:8]
+        return hashlib.sha256((self.source + self.deployed + signals).encode()).hexdigest()[:8]
 
     @property
     def after_deploy(self) -> Program:
@@ -67,11 +66,6 @@ class Program(NamedTuple):
     def source(self) -> str:
         source = "async def method():\n" + _indented(self.text)
         return source if self.is_async else source.replace("await ", "").replace("async ", "")
-
-    @property
-    def gives_up(self) -> bool:
-        """Whether it needs version 0.10.0."""
-        return "give_up_after" in self.text or "refuse_cancel" in self.text
 
 
 def _indented(text: str) -> str:
@@ -158,9 +152,13 @@ def _framed(frame: str, body: str, undo: str) -> str:
     return frame.replace("BODY", body.replace("\n", "\n" + margin)).replace("UNDO", undo).rstrip()
 
 
+def mixed(found: list[Program]) -> list[Program]:
+    """Sort programs by their ids, so that any slice is a fair sample."""
+    return sorted(found, key=lambda each: each.id)
+
+
 @cache
-def programs() -> list[Program]:
-    """Return all programs, mixed by their ids, so that any slice is a fair sample."""
+def failure_programs() -> list[Program]:
     undos = _named("undo", UNDOS)
     parts = [
         *itertools.product(FRAMES, _single_bodies(), undos),
@@ -169,4 +167,4 @@ def programs() -> list[Program]:
     ]
     texts = set(itertools.starmap(_framed, parts))
     plain = [text for text in texts if not any(word in text for word in ("async ", "gather", "group(", "wait_for"))]
-    return sorted([*(Program(text, True) for text in texts), *(Program(text, False) for text in plain)], key=lambda each: each.id)
+    return mixed([*(Program(text, True) for text in texts), *(Program(text, False) for text in plain)])

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from coterie import PathChanged
+
 
 @dataclass(eq=False)
 class Span:
@@ -12,7 +14,6 @@ class Span:
     kind: str  # "step", "ask", "guard", "patch", "sleep", "wait_for" or "block"
     name: str
     occurrence: int  # of that name in its attempt
-    parent: Span | None
     began: int
     ended: int | None = None  # None: the method has got no outcome
     service: str = ""
@@ -21,6 +22,7 @@ class Span:
     has_worked: bool = False  # this attempt has called the step's function, or has sent the ask to its callee
     attempts: int = 0  # The option of a step, or 0 without it.
     failures: int = 0  # The unexpected errors of a step's function in this attempt.
+    began_at: float = 0.0  # The seconds from the start of the run until its beginning.
     now: int = 0  # `self.node.now()` at its end, in Unix milliseconds. Only the programs that sleep or wait for signals read it.
 
     @property
@@ -33,17 +35,12 @@ class Span:
             return "nothing"
         return repr(self.result) if self.error is None else type(self.error).__name__
 
-    def enclosing(self) -> list[Span]:
-        """Return the blocks around it, from the inside out."""
-        return [] if self.parent is None else [self.parent, *self.parent.enclosing()]
-
     def __str__(self) -> str:
         return f"{self.kind} {self.name!r}"
 
 
 @dataclass(eq=False)
 class Attempt:
-    is_before_upgrade: bool
     spans: list[Span] = field(default_factory=list)
     error: BaseException | None = None
     ending: str = "interrupted"  # as the cluster has stored it. The others are "retry", "letter" and "done"
@@ -54,7 +51,7 @@ class Attempt:
 
     @property
     def has_departed(self) -> bool:
-        return type(self.error).__name__ == "PathChanged"  # The name is compared because version 0.9.0 lacks the class.
+        return isinstance(self.error, PathChanged)
 
     @property
     def waits(self) -> list[Span]:

@@ -20,10 +20,15 @@ class _Selector(selectors.SelectSelector):
 
 
 class VirtualLoop(asyncio.SelectorEventLoop):
-    """Jumps to its next timer whenever it would wait. It starts no thread."""
+    """Jumps to its next timer whenever it would wait. It starts no thread.
 
-    def __init__(self) -> None:
-        self._now = 0.0
+    Attributes:
+        on_pass: Called between two passes of the loop.
+    """
+
+    def __init__(self, now: float = 0.0) -> None:
+        self._now = now
+        self.on_pass: Callable[[], object] = lambda: None
         self._is_done: Callable[[], object] = lambda: True
         self._thread_time = 0.0  # for which the function of `run_in_executor` has blocked
         super().__init__(_Selector(self._idle))
@@ -33,6 +38,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
     def _idle(self, seconds: float | None) -> None:
         if seconds == 0:
+            self.on_pass()
             return
         if self._is_done():
             self.stop()

@@ -1,76 +1,47 @@
-"""Judges the attempts of a run by the manual's rules. It never reads a journal.
+"""Judges a run by the manual's rules. It never reads a journal or a cursor.
 
-An outcome *binds* once the method has begun work after it. Each later attempt must meet that outcome again, unless a rule frees it.
+It knows what the method has asked for and got, which functions have run, and which asks and endings have reached the node.
 """
 
 from __future__ import annotations
 
-import asyncio
 import math
+from collections import Counter
 from collections.abc import Iterator
 from typing import Final
 
-from coterie import HandlerFailed, InvalidRequest
-from coterie.proto.formats import NEWEST_FORMAT
 from tests.sim.programs.history import Attempt, Span
 
-FINAL: Final = ("GaveUp", "CallCancelled")  # by name, since version 0.9.0 lacks them
+_TOO_LATE: Final = ("GaveUp", "Refused", "DeadlineExceeded")  # No cancel interrupts the work that follows such an outcome.
 
 
-def violations(attempts: list[Attempt]) -> Iterator[str]:
-    yield from _departures(attempts)
+def violations(attempts: list[Attempt], crashes: int) -> Iterator[str]:
+    yield from _wrong_effects(attempts, crashes)
+    yield from departures(attempts, {}, {})
     yield from _wrong_cancels(attempts)
     for span in (span for attempt in attempts for span in attempt.waits):
-        if span.service == "is down" and span.outcome in ("ConnectionError", "HandlerFailed"):
-            yield f"unhidden error: {span} has give_up_after, but gives {span.outcome}"
+        if span.outcome in ("ConnectionError", "HandlerFailed"):
+            yield f"unhidden error: {span} gives {span.outcome}"
 
 
-def _departures(attempts: list[Attempt]) -> Iterator[str]:
-    bound: dict[object, Span] = {}
-    owed: dict[object, Span] = {}  # the work of the branch that the message is in
-    forgotten: set[object] = set()  # the steps that must run again
-    has_final = False
-    for number, attempt in enumerate(attempts, 1):
-        for span in attempt.spans:
-            if (earlier := bound.get(span.place)) is not None and _contradicts(span, earlier):
-                yield f"left a branch: {span} gives {span.outcome} in attempt {number}, after {earlier.outcome}"
-            if span.place in forgotten and span.outcome == "Refused" and not span.has_worked:
-                yield f"kept a failure: {span} doesn't run again in attempt {number}"
-            forgotten.discard(span.place)
-        if attempt.ending == "done":
-            reached = {span.place for span in attempt.spans}
-            yield from (f"left a branch: the message ends without {span}" for place, span in owed.items() if place not in reached)
-
-        bound |= {span.place: span for span in attempt.spans if _binds(span, attempt)}
-        owed |= {span.place: span for span in attempt.waits if span.has_worked}
-        has_final |= any(span.outcome in FINAL for span in attempt.waits)
-        freed = [span for span in attempt.waits if _is_unexpected(span) or _is_passed_on(span, attempt)]
-        freed += [span for span in attempt.waits if _is_lost_in_upgrade(span, attempt)]
-        forgotten |= {span.place for span in attempt.waits if span.kind == "step" and _is_passed_on(span, attempt)}
-        if _has_only_replayed(attempt) and not has_final:
-            older = [span for span in bound.values() if _is_older_failure(span)]
-            if attempt.alerts or NEWEST_FORMAT < 13:  # it must be reported, and failed callees stay failed
-                freed += [span for span in older if (span.kind, span.service) != ("ask", "hangs and breaks")]
-        for span in freed:
-            last = [span, *(each for each in attempt.waits if each.place == span.place)][-1]  # a loop may have tried it again
-            for each in (*span.enclosing(), *last.enclosing()):
-                bound.pop(each.place, None)
-            if last in freed or span not in attempt.spans:
-                bound.pop(span.place, None)
-            owed.clear()
-
-
-def _contradicts(span: Span, earlier: Span) -> bool:
-    # For a cancellation, the block that causes it has the outcome on which the method acts.
-    return span.ended is not None and span.outcome != earlier.outcome and not _is_cancelled(span)
-
-
-def _binds(span: Span, attempt: Attempt) -> bool:
-    if span.ended is None:
-        return False
-    if span.kind != "block" and (span.error is None or span.outcome in FINAL):
-        return True
-    return any(each.has_worked and each.began > span.ended for each in attempt.waits)
+def _wrong_effects(attempts: list[Attempt], crashes: int) -> Iterator[str]:
+    runs: Counter[str] = Counter()
+    failures: Counter[str] = Counter()
+    for span in (span for attempt in attempts for _, span in attempt.work):
+        verb, _, name = span.name.partition(" ")
+        if verb == "pay" and any(each.startswith("pay ") and each != span.name for each in runs):
+            yield f"paid twice: {span} runs after another payment"
+        if runs[f"undo {name if verb == 'keep' else span.name}"]:
+            yield f"ran after its undo: {span} runs"
+        if verb == "undo" and runs[f"keep {name}"]:
+            yield f"undid what it kept: {span} runs"
+        runs[span.name] += 1
+    for span in (span for attempt in attempts for span in attempt.waits if span.attempts):
+        failures[span.name] += span.failures
+        if failures[span.name] > span.attempts + crashes:  # A crash can lose the count of one failure.
+            yield f"wrong attempts: {span} has failed {failures[span.name]} times"
+        if span.outcome == "GaveUp" and failures[span.name] < span.attempts:
+            yield f"wrong attempts: {span} gives up after {failures[span.name]} failures"
 
 
 def _wrong_cancels(attempts: list[Attempt]) -> Iterator[str]:
@@ -83,55 +54,56 @@ def _wrong_cancels(attempts: list[Attempt]) -> Iterator[str]:
     if not has_failure and any(span.has_worked and span.began > accepted_at for span in waits):
         yield "wrong cancel: further work has begun, and it has not landed"
     for attempt in attempts:
-        limits = [span.ended for span in attempt.waits if span.kind == "guard" or span.outcome == "GaveUp" or _is_older_failure(span)]
+        limits = [span.ended for span in attempt.waits if span.ended and (span.kind == "guard" or span.outcome in _TOO_LATE)]
         for span in attempt.waits:
-            if span.outcome == "CallCancelled" and any(limit and limit < span.began for limit in limits):
+            if span.outcome == "CallCancelled" and span.kind in ("step", "ask") and any(limit < span.began for limit in limits):
                 yield f"wrong cancel: it interrupts {span}, for which it is too late"
 
 
-def _is_cancelled(span: Span) -> bool:
-    return isinstance(span.error, asyncio.CancelledError)
+def departures(attempts: list[Attempt], begun: dict[object, Span], bound: dict[object, Span]) -> Iterator[str]:
+    """Yield each act by which an attempt leaves the path of the earlier ones.
+
+    Args:
+        begun: The work of the earlier attempts, by its place.
+        bound: The outcomes that new work has followed, in the order in which the method got them.
+    """
+    for number, attempt in enumerate(attempts, 1):
+        firsts: dict[object, tuple[float, Span]] = {}
+        for moment, span in attempt.work:
+            if span.place not in begun:
+                firsts.setdefault(span.place, (moment, span))
+            elif span.place in bound and span.kind == "step":
+                yield f"repeated: {span} runs in attempt {number}, although work has followed its outcome"
+        acts = [(moment, f"begins {span}") for moment, span in firsts.values()]
+        if attempt.ending in ("done", "letter"):
+            acts.append((math.inf, "ends its message"))
+        for moment, act in acts[:1]:  # A later act can only have more behind it.
+            for violation in _omissions(attempt, moment, begun, bound):
+                yield violation.replace("…", f"attempt {number} {act}")
+
+        begun |= {place: span for place, (_, span) in firsts.items()}
+        latest = max((span.began for _, span in firsts.values()), default=0)
+        for span in outcomes_before(attempt, latest):
+            if span.place in begun or (span.kind == "patch" and span.service != "retired"):
+                bound.setdefault(span.place, span)
 
 
-def _is_older_failure(span: Span) -> bool:
-    """Return whether it is a step's deliberate error, a timeout, or a cancelled wait."""
-    return span.outcome in {"step": ("Refused", "CancelledError"), "ask": ("DeadlineExceeded", "CancelledError")}.get(span.kind, ())
+def _omissions(attempt: Attempt, moment: float, begun: dict[object, Span], bound: dict[object, Span]) -> Iterator[str]:
+    asked = {span.place for span in attempt.waits if span.began < moment}
+    yield from (f"left the path: … before it has asked for {span}" for place, span in begun.items() if place not in asked)
+    met = {span.place: span for span in outcomes_before(attempt, moment)}
+    for place, span in bound.items():
+        outcome = met[place].outcome if place in met else "nothing"
+        if outcome != span.outcome and (span.outcome, outcome) != ("False", "nothing"):  # Older code may lack a patch that was False.
+            yield f"other outcome: …, but {span} has given {outcome} in place of {span.outcome}"
+        elif place in met and met[place].now != span.now and outcome != "CancelledError":
+            yield f"other time: …, but now() after {span} differs by {met[place].now - span.now} ms"
+    # The method itself decides when it stops a wait, or asks for a patch.
+    order = [place for place, span in bound.items() if span.outcome != "CancelledError" and span.kind != "patch"]
+    if order != [place for place in met if place in order]:
+        yield "other order: …, but has got its outcomes in another order"
 
 
-def _is_unexpected(span: Span) -> bool:
-    """Return whether a step's unexpected error has ended a wait. That isn't stored."""
-    # A loop gets InvalidRequest if it uses the name of a cancelled step whose function still runs, or has returned.
-    return any(isinstance(each, ConnectionError | InvalidRequest) for each in _passed_on(_error_for(span)))
-
-
-def _is_lost_in_upgrade(span: Span, attempt: Attempt) -> bool:
-    """Format 12 only notes that the call has left an ask."""
-    if not (attempt.is_before_upgrade and _is_older_failure(span)):
-        return False
-    causes = list(_passed_on(_error_for(span)))
-    return span.kind == "step" or any(isinstance(each, HandlerFailed) for each in causes)
-
-
-def _error_for(span: Span) -> BaseException | None:
-    """Return a wait's error. For a cancelled one, it is that of its timeout or group."""
-    return next((each.error for each in (span, *span.enclosing()) if not _is_cancelled(each)), None)
-
-
-def _passed_on(error: BaseException | None) -> Iterator[BaseException]:
-    if error is not None:
-        yield error
-        for each in (error.__cause__, *getattr(error, "exceptions", ())):
-            yield from _passed_on(each)
-
-
-def _is_passed_on(span: Span, attempt: Attempt) -> bool:
-    """The second row of the table."""
-    return attempt.ending in ("retry", "letter") and _is_older_failure(span) and _error_for(span) in _passed_on(attempt.error)
-
-
-def _has_only_replayed(attempt: Attempt) -> bool:
-    """The third row of the table."""
-    if attempt.ending != "retry" or isinstance(attempt.error, HandlerFailed):
-        return False
-    errors = list(_passed_on(attempt.error))
-    return not any(span.has_worked or _error_for(span) in errors for span in attempt.waits)
+def outcomes_before(attempt: Attempt, moment: float) -> list[Span]:
+    """Return the waits that have ended before a moment, in that order."""
+    return sorted((span for span in attempt.waits if span.ended and span.ended < moment), key=lambda span: span.ended or 0)

@@ -21,7 +21,9 @@ from coterie.durable.turns.key_turn import KeyTurn
 from coterie.durable.turns.surroundings import Surroundings
 from coterie.durable.turns.turn import Effects
 from coterie.sdk.holder import HolderPorts
-from coterie.state.durable.commands import GrantedKey, KeyCommit, Message
+from coterie.state.durable.commands import KeyCommit
+from coterie.state.durable.messages import Message
+from coterie.state.durable.replies import GrantedKey
 from tests.sim.programs.grammar import LATENCY
 
 if TYPE_CHECKING:
@@ -42,15 +44,11 @@ class Process:
         self.mutex = contextlib.nullcontext()
         self.meter = SimpleNamespace(count=lambda *_: None)
         coroutines = SimpleNamespace(is_closing=lambda: False, current_task=lambda: None)
-        formats = {f"has_format_{each}": world.format >= each for each in range(10, 15)}
-        self.engine = SimpleNamespace(link=self, loop=SimpleNamespace(coroutines=lambda: coroutines), **formats)
+        self.engine = SimpleNamespace(link=self, loop=SimpleNamespace(coroutines=lambda: coroutines), has_format_15=True)
         self.node = NAME
         self.ended: LightFuture[None] = LightFuture()
         ports = HolderPorts(self._loop.time, lambda read: world.node.read(read.op, read.data), self._when_done)
-        known: dict[str, Any] = {field: partial(bool, has) for field, has in formats.items() if field in Surroundings._fields}
-        if world.program.is_strict:
-            known["strict"] = True
-        around = Surroundings(name, NAME, self.rules, ports, alert=world.alert, finish=True, **known)
+        around = Surroundings(name, NAME, self.rules, ports, alert=world.alert)
         self._answers = Answers(name, ports)
         self._has_started = False
         self._timer: asyncio.TimerHandle | None = None
@@ -65,6 +63,12 @@ class Process:
 
     def stop(self) -> None:
         self.change(self.turn.close if self._has_started else self.turn.give_back)
+
+    def inspect(self) -> None:
+        """Inspect a call that idles, as if its patience had just ended."""
+        waits = self.turn.message_waits
+        if waits is not None and waits.branches is not None and waits._idling.do_callees_wait:
+            waits.branches._inspect(waits.branches._call(), waits._idling._period)
 
     def _flush_in(self, seconds: float) -> None:
         if self._timer is not None:

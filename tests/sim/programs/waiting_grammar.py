@@ -1,4 +1,4 @@
-"""Lists the strict programs that sleep and wait for signals, each with its signals.
+"""Lists the programs that sleep and wait for signals, each with its signals.
 
 `nap("a", 100)` is `self.node.sleep`, and `expect("a", 100)` is a `wait_for` of an integer. A call stays in its process for a wait of half
 a second, and leaves for a longer one. Most programs end with a step that breaks, so that a further attempt replays them.
@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from functools import cache
 from typing import Final
 
-from tests.sim.programs.grammar import Program, Script
+from tests.sim.programs.grammar import Program, Script, mixed
 
 _LAST: Final = 300.0  # Each script for a wait without a timeout has a value at this time.
 # The timeout of most waits is 100 s. A call leaves about 25 ms after the beginning of its wait.
@@ -81,6 +81,15 @@ JOINS: Final = [
     "await gather({a}, {b})\noutcome = None\n",
     "await group({a}, {b})\noutcome = None\n",
 ]
+# The method reacts to a branch that ends by itself, or that hands its outcome up through further tasks.
+_BRANCH: Final = "async def branch():\n    await {}\n    {}\n"
+NESTED: Final = [
+    *(_BRANCH.format(wait, "await sleep(1)") for wait in ("sleep(45)", 'nap("b", 45)')),
+    *(_BRANCH.format(f'{join}(nap("b", 45), nap("c", 20))', "return") for join in ("gather", "group")),
+    _BRANCH.format('gather(gather(gather(nap("b", 45))))', "return"),
+]
+# A branch raises, and its error passes through a `gather` or a `TaskGroup` that has another open wait.
+_RAISES: Final = 'async def branch():\n    await nap("b", 45)\n    raise Refused\ntry:\n    await {}(branch(), {})\nexcept* Refused:\n'
 
 
 def _scripts(text: str, scripts: list[Script]) -> list[Script]:
@@ -92,20 +101,21 @@ def _scripts(text: str, scripts: list[Script]) -> list[Script]:
 def _branches() -> Iterator[str]:
     for join, wait, rival in itertools.product(JOINS, ('expect("a", 100)', 'nap("a", 100)'), RIVALS):
         yield join.format(a=wait, b=rival) + _THEN
+    for branch, join in itertools.product(NESTED, JOINS[:2]):
+        yield branch + join.format(a='expect("a", 100)', b="branch()") + _THEN
+    for join in ("gather", "group"):
+        yield _RAISES.format(join, 'nap("a", 100)') + '    await step("undo", "breaks")'
     # The call stops a wait, and then waits for the same name again.
     yield JOINS[0].format(a='expect("a", 100)', b='nap("b", 45)') + f'await nap("c", 10)\nif not outcome:\n    {_EXPECT}\n{_THEN}'
 
 
 @cache
 def waiting_programs() -> list[Program]:
-    """Return all programs, mixed by their ids."""
     found = [
-        Program(text, is_async, True, signals=script)
-        for text, script in _with((*SEQUENCES, *SLEEPS), SCRIPTS)
-        for is_async in (True, False)
+        Program(text, is_async, signals=script) for text, script in _with((*SEQUENCES, *SLEEPS), SCRIPTS) for is_async in (True, False)
     ]
-    found += [Program(text, True, True, signals=script) for text, script in _with(_branches(), _FEW_SCRIPTS)]
-    return sorted(found, key=lambda each: each.id)
+    found += [Program(text, True, signals=script) for text, script in _with(_branches(), _FEW_SCRIPTS)]
+    return mixed(found)
 
 
 def _with(texts: Iterable[str], scripts: list[Script]) -> list[tuple[str, Script]]:

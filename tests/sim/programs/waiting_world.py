@@ -13,7 +13,9 @@ from collections.abc import Awaitable, Iterator
 from typing import Any, Final
 
 from coterie import CallCancelled, DeadlineExceeded
-from coterie.state.durable.commands import EventKind, FireTimers, Got, KeyCommit, ticket_of
+from coterie.state.durable.commands import FireTimers, KeyCommit
+from coterie.state.durable.journal_values import EventKind, Got
+from coterie.state.durable.messages import ticket_of
 from coterie.state.durable.repairs import CancelMessage, CancelOutcome, SignalMessage, SignalOutcome
 from coterie.state.durable.schedule import Schedule
 from tests.sim.programs.grammar import LATENCY, Program

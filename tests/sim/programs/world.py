@@ -7,7 +7,6 @@ import contextlib
 import itertools
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
-from contextvars import ContextVar
 from functools import cache
 from types import CodeType
 from typing import Any, ClassVar, Final, NamedTuple
@@ -15,6 +14,7 @@ from unittest import mock
 
 from coterie import AsyncClusterActor, ClusterActor, HandlerFailed
 from coterie.actors.runtime import LightFuture
+from coterie.durable.call.branches import CallBranches
 from coterie.durable.definition import ActorClass, CallOptions
 from coterie.durable.encoding.outputs import mail_of
 from coterie.durable.running.failure_log import FAILURE_LOGS
@@ -22,8 +22,10 @@ from coterie.durable.testing.local_node import RULES, LocalNode
 from coterie.durable.turns import asks
 from coterie.proto.formats import NEWEST_FORMAT
 from coterie.state.durable.asks import Party
-from coterie.state.durable.commands import BEGIN_FORMAT, KEYS, Identity, KeyCommit, KeyCommits, RegisterActor, decode_grants, key_in
+from coterie.state.durable.commands import BEGIN_FORMAT, KeyCommit, KeyCommits, RegisterActor
+from coterie.state.durable.messages import KEYS, Identity, key_in
 from coterie.state.durable.repairs import ChangeLetters, RetryActor
+from coterie.state.durable.replies import decode_grants
 from coterie.state.limits import SetLimits
 from tests.sim.programs.grammar import LATENCY, LIMIT, SERVICES, SLOW, Program, Service
 from tests.sim.programs.history import Attempt, Span
@@ -38,7 +40,6 @@ HORIZON: Final = 1000.0  # the same in seconds
 EPOCH: Final = 1_800_000_000
 PAUSE: Final = 1.0  # before the first retry. Later ones wait longer
 ROLLBACK_AFTER: Final = 2  # An operator goes back to the earlier code after so many attempts have left their path.
-_BLOCK: Final[ContextVar[Span | None]] = ContextVar("block", default=None)
 
 
 class Fault(NamedTuple):
@@ -47,11 +48,12 @@ class Fault(NamedTuple):
     - crash: the process dies after the commit, and another one continues at once.
     - loss: it dies before the commit, and another one continues when all callees have answered.
     - two crashes: it dies after the commit, and its successor dies three commits later.
-    - upgrade: like a crash, but the cluster has had format 12 until then.
     - stop: the process begins to stop.
     - cancel: somebody cancels the message. With "cancel and crash", the process dies two commits later.
     - timeout: the class has a `timeout`, which is the number.
     - bug: the method raises at its end, outside any wait. Here the number says how often.
+    - inspection: the call is inspected at each pass of its event loop. A busy process may do that at any of them.
+    - blind inspection: likewise, but each inspection finds at once that the call only waits, even if a task has just ended.
 
     `waiting_world` adds signals and a cancel that arrive just before the commit.
 
@@ -60,6 +62,10 @@ class Fault(NamedTuple):
 
     kind: str = "none"
     number: int = 0
+
+
+BLIND_INSPECTION: Final = Fault("blind inspection")
+INSPECTIONS: Final = (Fault("inspection"), BLIND_INSPECTION)
 
 
 class Refused(HandlerFailed):
@@ -96,9 +102,8 @@ class Callee(AsyncClusterActor[int]):
 
 
 @cache
-def _definition(cls: Any, timeout: float | None, is_strict: bool) -> ActorClass:
-    options = CallOptions(finish=True, timeout=timeout)
-    return ActorClass(cls, options=options._replace(strict=True) if is_strict else options)
+def _definition(cls: Any, timeout: float | None) -> ActorClass:
+    return ActorClass(cls, options=CallOptions(timeout=timeout))
 
 
 @cache
@@ -141,27 +146,20 @@ class Calls:
     @contextlib.contextmanager
     def watch(self, name: str, kind: str = "block", service: str = "") -> Iterator[Span]:
         spans = self._attempt.spans
-        # A step's unexpected error isn't stored, so the next use of its name takes its place.
-        occurrence = sum(each.place[:2] == (kind, name) and each.outcome != "ConnectionError" for each in spans)
-        span = Span(kind, name, occurrence, _BLOCK.get(), next(self._world.events))
+        occurrence = sum(each.place[:2] == (kind, name) for each in spans)
+        span = Span(kind, name, occurrence, next(self._world.events), began_at=self._world.loop.time())
         span.service = service
         if not (self._is_over or self._turn.lost):
             spans.append(span)
-        _BLOCK.set(span)
         try:
             yield span
         except BaseException as error:
             span.error = error
             raise
         finally:
-            _BLOCK.set(span.parent)
-            if not (self._is_over or self._turn.lost or self._has_left or isinstance(span.error, asks.Aborted | asks.AttemptEnded)):
+            if not (self._is_over or self._turn.lost or self._turn.has_left or isinstance(span.error, asks.Aborted | asks.AttemptEnded)):
                 span.ended = next(self._world.events)
                 span.now = self._time()
-
-    @property
-    def _has_left(self) -> bool:
-        return self._world.program.is_strict and self._turn.has_left
 
     def _time(self) -> int:
         return 0
@@ -273,7 +271,11 @@ def _result_of(run: int, behaviour: Service) -> int:
 class World:
     """One run. An operator requeues its first dead letter.
 
+    Args:
+        seconds, events: The time and the number of its first event.
+
     Attributes:
+        earlier: The attempts that an earlier version has made before this run.
         code: The version of the program that the next attempt runs.
         commits: How many the method's key has sent.
         endings: Of the message: "done" or "letter", and after a letter that of the requeue.
@@ -284,15 +286,15 @@ class World:
     calls: ClassVar[type[Calls]] = Calls
     async_calls: ClassVar[type[AsyncCalls]] = AsyncCalls
 
-    def __init__(self, program: Program, fault: Fault) -> None:
+    def __init__(self, program: Program, fault: Fault, seconds: float = 0.0, events: int = 1) -> None:
         self.program = self.code = program
         self.fault = fault
-        self.format = 12 if fault.kind == "upgrade" else NEWEST_FORMAT
-        self.loop = VirtualLoop()
+        self.loop = VirtualLoop(seconds)
         self.node = LocalNode()
         self.node.clock.now = self.node.clock.began = EPOCH * 1000
         self.node._reads._ports.wall = lambda: EPOCH + self.loop.time()
-        self.events = itertools.count(1)
+        self.events = itertools.count(events)
+        self.earlier: list[Attempt] = []
         self.attempts: list[Attempt] = []
         self.endings: list[str] = []
         self.commits = 0
@@ -310,7 +312,7 @@ class World:
         World.current = self
         self.loop.set_exception_handler(self._note_mistake)
         no_failure_logs = mock.patch.object(FAILURE_LOGS, "is_on", False)  # other tests turn them on, and they need a real link
-        with contextlib.closing(self.loop), mock.patch.object(asks, "LightFuture", _Reply), no_failure_logs:
+        with contextlib.closing(self.loop), mock.patch.object(asks, "LightFuture", _Reply), no_failure_logs, self._inspecting():
             self._begin()
             while not self._is_over:
                 self.loop.run_until(lambda: self._is_over or self.blocking)
@@ -325,13 +327,23 @@ class World:
             raise AssertionError(f"{self.program.id} with {self.fault}:\n{self.program.source}") from self.mistakes[0]
         return self
 
+    def _inspecting(self) -> contextlib.AbstractContextManager[object]:
+        if self.fault in INSPECTIONS:
+            self.loop.on_pass = self._inspect
+        if self.fault == BLIND_INSPECTION:
+            return mock.patch.multiple(CallBranches, find_work=lambda _: asks.BranchWork.NONE, _is_handing_over=lambda *_: False)
+        return contextlib.nullcontext()
+
+    def _inspect(self) -> None:
+        self.process.inspect()
+
     def _note_mistake(self, loop: object, context: dict[str, Any]) -> None:
         if "handle" in context:  # the others are errors of tasks that a program has left behind
             self.mistakes.append(context["exception"])
 
     def _begin(self) -> None:
         self.node.do(SetLimits())
-        self.node.do(BEGIN_FORMAT[self.format]())
+        self.node.do(BEGIN_FORMAT[NEWEST_FORMAT]())
         for name in (ORDER.actor, CALLEE):
             self.node.do(RegisterActor(name, most=2, keyed=True))
             self._start_worker(name)
@@ -343,6 +355,15 @@ class World:
         self._is_over = True
         for process in self._processes:
             process.crash()
+
+    @property
+    def result(self) -> str:
+        """A word for a run that has broken no rule."""
+        return "passed"
+
+    def violations(self) -> Iterator[str]:
+        """Yield the breaches of the rules that only this kind of world has."""
+        return iter(())
 
     # -- for the programs -------------------------------------------------------------------------------------------------------
 
@@ -368,7 +389,9 @@ class World:
     def note_error(self, process: Process, error: BaseException | None) -> None:
         if isinstance(error, AssertionError | AttributeError | LookupError | NameError | TypeError):  # no program raises these
             self.mistakes.append(error)
-        elif process is self.process and error is not None:  # a hidden error or the class's timeout may replace the method's
+        elif (
+            process.name != CALLEE and process is self.process and error is not None
+        ):  # a hidden error or the class's timeout may replace the method's
             self.attempts[-1].error = error
 
     def alert(self, text: str, key: str) -> None:
@@ -390,7 +413,7 @@ class World:
 
     def _store(self, name: str, *commits: KeyCommit) -> None:
         command = KeyCommits(name, KEYS + name, self.node.tokens[name], 10, list(commits), RULES.letters, keeps_outcomes=True)
-        self._do(command._replace(reads=self.format, finish=True) if self.format > 12 else command)
+        self._do(command._replace(reads=NEWEST_FORMAT, finish=True))
 
     def _take_grants(self) -> None:
         for name in () if self._is_over else self.node.tokens:
@@ -398,13 +421,13 @@ class World:
                 self._granted[name] = granted.grant
                 cls = Callee if name == CALLEE else Async if self.program.is_async else Plain
                 timeout = self.fault.number if self.fault.kind == "timeout" and cls is Async else None
-                self._processes.append(Process(self, name, _definition(cls, timeout, self.program.is_strict), granted))
+                self._processes.append(Process(self, name, _definition(cls, timeout), granted))
                 if name == CALLEE:
                     self.asked[granted.key].has_worked = True
                 else:
                     self._identity = Identity.of(granted.messages[0])
                     self.process = self._processes[-1]
-                    self.attempts.append(Attempt(self.format < NEWEST_FORMAT))
+                    self.attempts.append(Attempt())
 
     def commit(self, process: Process, commit: KeyCommit) -> None:
         if process.name == CALLEE:
@@ -428,11 +451,8 @@ class World:
             self._plan_retry()
         if len(self.attempts) >= self.max_attempts and commit.ending:
             self._end()
-        if fault == "upgrade":
-            self.format = NEWEST_FORMAT
-            self._do(BEGIN_FORMAT[self.format]())
         is_late_crash = self.fault in (("cancel and crash", self.commits - 2), ("two crashes", self.commits - 3))
-        if fault in ("crash", "two crashes", "upgrade") or is_late_crash:
+        if fault in ("crash", "two crashes") or is_late_crash:
             self._crash(LATENCY)
         elif fault == "stop":
             process.stop()

@@ -22,7 +22,7 @@ from coterie.durable.turns.surroundings import Surroundings
 from coterie.durable.turns.turn import Effects
 from coterie.sdk.calls.actor_call import CURRENT_CALL
 from coterie.state.commands import Acquire
-from coterie.state.durable.commands import KEYS
+from coterie.state.durable.messages import KEYS
 from coterie.state.durable.row_queries import RowRange
 from coterie.state.messages import DeliveryRules
 from tests.sim.rows.model import ACTOR, CODECS, ENTRIES, Book
@@ -43,8 +43,7 @@ class Worker:
         world.do(Acquire(self.lock, "n1", self.lock, 1, 10))
         self._connection = Connection(world, self._flush)
         self._alarm = Alarm(world.kernel, self._flush)
-        formats = {"has_format_12": lambda: True, "has_format_13": lambda: True}
-        around = Surroundings(ACTOR, "n1", DeliveryRules(), self._connection.ports, **formats)
+        around = Surroundings(ACTOR, "n1", DeliveryRules(), self._connection.ports)
         self.core = KeyWorker(around, Terms(self.lock, world.state.revision, 2), lambda *_: False, lambda _: None)
         self._flush()
 

@@ -17,9 +17,11 @@ from unittest import mock
 
 from coterie.proto.formats import NEWEST_FORMAT
 from coterie.proto.record_batch import KEY_HEADER
-from coterie.state.commands import BreakLock, Command, encode
+from coterie.state.codec import encode
+from coterie.state.commands import BreakLock, Command
 from coterie.state.durable import news, row_queries
-from coterie.state.durable.commands import BEGIN_FORMAT, ChangeKey, FireTimers, Mail, RegisterActor, ReviewActors, SendMail
+from coterie.state.durable.commands import BEGIN_FORMAT, ChangeKey, FireTimers, RegisterActor, ReviewActors, SendMail
+from coterie.state.durable.messages import Mail
 from coterie.state.durable.user_rows import SPACE_BYTES, read_id, size_of_row
 from coterie.state.limits import SetLimits
 from coterie.state.state import SharedState

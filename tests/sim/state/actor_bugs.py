@@ -6,7 +6,8 @@ from collections.abc import Callable, Sequence
 
 from coterie.actors.messages import Publish
 from coterie.durable.turns.turn import Turn
-from coterie.state.durable.commands import Output
+from coterie.state.durable import checkpoints
+from coterie.state.durable.messages import Output
 from coterie.state.durable.outbox import OutboxSender
 from coterie.state.durable.outputs import Outgoing, Outputs
 from coterie.state.durable.table import ActorTable
@@ -29,7 +30,7 @@ def sending_before_the_commit() -> Patch:
 
 def storing_without_the_token() -> Patch:
     """The cluster accepts any checkpoint that builds on the current state."""
-    return ActorTable, "_may_store", lambda self, actor, command: command.follows == actor.revision
+    return checkpoints, "_may_store", lambda table, actor, command: command.follows == actor.revision
 
 
 def outbox_resent_without_its_barrier() -> Patch:

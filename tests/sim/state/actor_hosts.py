@@ -9,6 +9,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from coterie.actors.errors import HandlerFailed
 from coterie.actors.handler import Record
 from coterie.actors.messages import Publish
 from coterie.actors.runtime import LightFuture, clock
@@ -19,11 +20,11 @@ from coterie.durable.running.instance import Instance, Work
 from coterie.durable.turns.named_turn import NamedTurn
 from coterie.durable.turns.surroundings import Surroundings
 from coterie.durable.turns.turn import TurnPhase
-from coterie.proto.formats import FORMAT_11, FORMAT_12, FORMAT_13
 from coterie.proto.packing import pack
 from coterie.sdk.holder import HolderPorts
 from coterie.sdk.shared.lock_requests import LockItem
-from coterie.state.durable.commands import RegisterActor, decode_actor
+from coterie.state.durable.commands import RegisterActor
+from coterie.state.durable.replies import decode_actor
 from coterie.state.messages import StateRead, outcomes_of
 from coterie.state.positions import PREFIX
 from tests.sim.state.actor_rules import RULES, Decision
@@ -36,6 +37,10 @@ PAUSE = 0.2  # seconds before the next attempt to register, or to get the turn
 
 class PlannedError(Exception):
     """An actor has decided to fail."""
+
+
+class Refused(HandlerFailed):
+    """A deliberate error that reaches callers as itself."""
 
 
 class RandomActor(ClusterActor[list[int]]):
@@ -131,15 +136,7 @@ class Host:
         process.working[item] = None
         record, state = decode_actor(answer.get())
         ports = HolderPorts(clock.now, process.ask, self.thread.when_done)
-        around = Surroundings(
-            self._name,
-            process.node.id,
-            RULES,
-            ports,
-            has_format_11=lambda: self._world.truth.state.format >= FORMAT_11,
-            has_format_12=lambda: self._world.truth.state.format >= FORMAT_12,
-            has_format_13=lambda: self._world.truth.state.format >= FORMAT_13,
-        )
+        around = Surroundings(self._name, process.node.id, RULES, ports)
         turn = self._turn = NamedTurn(around, record, item.token, self._world.patterns[self._name])
         self.thread.when_done(item.gone, lambda _: turn.lose(item.why))
         definition = self._world.classes[self._name]

@@ -14,8 +14,9 @@ from coterie.actors.errors import AlreadyApplied, DeadlineExceeded, HandlerFaile
 from coterie.proto.command import STATE_TOPIC, decode_command
 from coterie.proto.raft_messages import COMMAND, LogEntry
 from coterie.proto.record_batch import ORDER_HEADER, decode_timed
-from coterie.state.commands import decode
-from coterie.state.durable.commands import Checkpoint, Message
+from coterie.state.codec import decode
+from coterie.state.durable.commands import Checkpoint
+from coterie.state.durable.messages import Message
 from coterie.state.messages import DeliveryRules
 from coterie.state.positions import NEXT, PREFIX, number
 from coterie.state.state import SharedState
@@ -90,7 +91,7 @@ class ActorTruth(Truth):
         command = decode_command(record)
         super()._apply(record, new)
         if command.op == "checkpoint":
-            self._checkpoint(decode(command.op, command.data, self.state.format))
+            self._checkpoint(decode(command.op, command.data))
         for name, actor in actors.items():
             self._new += [(name, message) for message in actors.mail(name, self._received[name]).messages]
             self._received[name] = actor.received

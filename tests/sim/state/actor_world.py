@@ -24,7 +24,7 @@ from coterie.actors.replication.messages import ProposeEntry
 from coterie.actors.runtime import LightFuture
 from coterie.durable.definition import ActorClass
 from coterie.proto.raft_messages import LogEntry
-from coterie.state.durable.commands import Message, Page
+from coterie.state.durable.messages import Message, Page
 from coterie.state.messages import FetchMessages
 from coterie.state.tables import pack
 from tests.sim.state.actor_hosts import ActorProcess, RandomActor

@@ -11,7 +11,7 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
-from coterie.actors.errors import DeadlineExceeded, Deadlock
+from coterie.actors.errors import DeadlineExceeded
 from coterie.actors.messages import Publish
 from coterie.actors.runtime import LightFuture
 from coterie.durable.actor import AsyncClusterActor
@@ -21,9 +21,9 @@ from coterie.durable.running.key_runner import KeyRunner
 from coterie.durable.running.named_runner import GrantedTurn, NamedRunner
 from coterie.proto.packing import pack
 from coterie.sdk.calls.coroutines import CoroutineRunner
-from coterie.state.durable.commands import decode_actor
+from coterie.state.durable.replies import decode_actor
 from coterie.state.messages import StateRead
-from tests.sim.state.actor_hosts import PlannedError
+from tests.sim.state.actor_hosts import PlannedError, Refused
 from tests.sim.state.actor_rules import RULES
 from tests.sim.state.ask_rules import Question, value_in
 from tests.sim.state.blocking import BlockingThread
@@ -57,6 +57,8 @@ class Asker(AsyncClusterActor[list[int]]):
         world.truth.calls[call] = value_in(message)
         self.state.append(call)
         await self._follow(value_in(message))
+        if world.kernel.chance(world.failing / 2):
+            raise Refused("the call has refused its message")
         if world.kernel.chance(world.publishing):  # the reply and later asks then wait in the outbox
             self.node.tell(Publish("news", call))
         return call
@@ -77,12 +79,12 @@ class Asker(AsyncClusterActor[list[int]]):
                     await asyncio.gather(*asks)
             finally:
                 ended.set(None)
-            self._perhaps_fail()
+            self._perhaps_fail(value)
         await asyncio.sleep(kernel.between(0.0, kernel.random.choice((0.005,) * 14 + (0.3,) * 5 + (3.0,))))
-        self._perhaps_fail()
+        self._perhaps_fail(value)
 
-    def _perhaps_fail(self) -> None:
-        if self._world.kernel.chance(self._world.failing / 2):
+    def _perhaps_fail(self, value: int) -> None:
+        if self._world.kernel.chance(self._world.failing / 2) and self._world.may_fail(value):
             self._world.kernel.seen["calls failed"] += 1
             raise PlannedError
 
@@ -90,10 +92,13 @@ class Asker(AsyncClusterActor[list[int]]):
         world = self._world
         kernel = world.kernel
         name, key = question.callee
-        message = f"{question.value} {world.number()}" if question.changes else question.value
+        # A deploy changes the arguments of a stored ask, and a later one takes that back.
+        changes = question.changes and question.value in world.truth.asked and not world.healing and kernel.chance(0.5)
+        kernel.seen["changed arguments"] += changes
+        message = f"{question.value} {world.number()}" if changes else question.value
         address = self.node.actor_named(name, key=key or None).using(message_id=str(question.value) if question.has_id else None)
-        timeout = kernel.random.choice((0.003, 0.02, 0.1, 1.0)) if kernel.chance(world.impatient) else None
-        cancels = kernel.chance(0.3)
+        timeout = question.timeout
+        cancels = question.cancels
         try:
             async with asyncio.timeout(timeout if cancels else None):
                 outcome = await address.using(timeout=None if cancels else timeout).ask(message)
@@ -105,8 +110,8 @@ class Asker(AsyncClusterActor[list[int]]):
         if ended.done:  # another ask has ended the call
             return
         # Outside of this call, which would take a violation for its own failure.
-        kernel.after(0.0, partial(world.truth.got, self._place, question, message, outcome))
-        if isinstance(outcome, Exception) and kernel.chance(0.3 if isinstance(outcome, Deadlock) else 0.1):
+        kernel.after(0.0, partial(world.truth.got, self._place, question, message, outcome, self.record is None))
+        if isinstance(outcome, Exception) and question.passes_error_on:
             raise outcome
 
 

@@ -1,7 +1,7 @@
 """Checks the promises of asks after each command, and at each outcome.
 
 The model of who waits for whom follows only the commands in the log. It never reads the edges that the rules keep.
-Each message has a unique value, and keeps it when its ask is made again. So a second arrival is a repeated effect.
+Each message has a unique value, and keeps it when its ask is made again. So only a failed message may arrive again.
 """
 
 from __future__ import annotations
@@ -11,28 +11,18 @@ from collections import defaultdict, deque
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
-from itertools import islice
 from typing import Any, NamedTuple
 
 from coterie.actors.errors import Deadlock, HandlerFailed, InvalidRequest
+from coterie.durable.encoding.failures import is_deliberate
 from coterie.proto.command import decode_command
-from coterie.proto.formats import FORMAT_13
 from coterie.proto.raft_messages import COMMAND, LogEntry
-from coterie.state.commands import decode
+from coterie.proto.record_batch import IDENTITY_HEADER
+from coterie.state.codec import decode
 from coterie.state.durable.asks import Asks, Party
-from coterie.state.durable.commands import (
-    DEADLOCK,
-    DEADLOCK_AFTER_SENDING,
-    Ask,
-    ChangeKey,
-    Checkpoint,
-    KeyCommit,
-    KeyCommits,
-    Message,
-    Output,
-    key_in,
-)
-from coterie.state.durable.findings import REORDERED, UNUSED
+from coterie.state.durable.commands import ChangeKey, Checkpoint, KeyCommit, KeyCommits
+from coterie.state.durable.findings import DEADLOCKED
+from coterie.state.durable.messages import DEADLOCK, DEADLOCK_AFTER_SENDING, Ask, Message, Output, key_in
 from coterie.state.state import SharedState
 from coterie.state.tables import text_key
 from tests.sim.state.key_lines import LineChecks
@@ -50,9 +40,19 @@ class Question(NamedTuple):
     callee: Place
     value: int  # of its message. Only questions with an id share one
     has_id: bool
-    changes: bool  # each attempt has other arguments
+    changes: bool  # Whether some attempts have other arguments than the stored ask.
     follows: tuple[int, ...]  # the values of earlier questions without an id, for which the call no longer waits
-    asker: int  # the value of the message whose call first made it
+    timeout: float | None
+    cancels: bool  # Whether `asyncio.timeout` enforces the timeout.
+    passes_error_on: bool
+
+
+class Observed(NamedTuple):
+    """What the rules have made of an ask."""
+
+    is_fresh: bool  # The ask was not open, and had no outcome.
+    run: bytes  # The ticket under which a failed message runs again, or empty for its first run.
+    refused: set[tuple[Place, bytes]]  # The asks that have a deadlock afterwards.
 
 
 @dataclass(eq=False)
@@ -61,9 +61,9 @@ class Wait:
 
     callee: Place
     value: int
-    data: bytes  # of its first attempt
     seq: int  # of the caller's message, or 0
     token: int
+    run: bytes = b""
     waits: bool = False
     is_deadlock: bool = False
 
@@ -82,6 +82,7 @@ class AskTruth(Truth):
     Attributes:
         calls: {call: the value of its message}, also for calls that were never stored.
         questions: Those without an id, by value.
+        asked: The values of the stored asks.
     """
 
     def __init__(self, world: Any) -> None:
@@ -91,16 +92,18 @@ class AskTruth(Truth):
         self._mailboxes: defaultdict[Place, deque[Message]] = defaultdict(deque)
         self._received: defaultdict[Place, int] = defaultdict(int)
         self._waits: defaultdict[Place, dict[bytes, Wait]] = defaultdict(dict)  # by caller and id
-        self._asked: dict[int, bytes] = {}  # {value: the data of its first stored ask}
+        self.asked: set[int] = set()
         self._sent: set[int] = set()  # by a stored ask that has closed no circle
         self._arrived: set[int] = set()
         self._handled: set[int] = set()
+        self._failed: set[int] = set()  # The values that have been handled without an effect, in any run.
+        self._runs: defaultdict[int, list[bytes]] = defaultdict(lambda: [b""])  # The runs of each value. See `Observed.run`.
         self._lines = LineChecks(world.kernel, KEYED)
         self._effects: dict[int, int] = {}  # {value: its stored call}
         self._deadlocks: set[tuple[Place, int]] = set()  # by caller and value
         self._current: dict[tuple[Party, bytes], bytes] = {}  # the first digest of each current ask, by caller and id
-        self._refused: deque[set[tuple[Place, bytes]]] = deque()  # after each ask of the command, those that have a deadlock
-        self._outcomes: dict[int, str] = {}  # the first one, by the number of the question
+        self._observed: deque[Observed] = deque()  # There is one for each ask of the current command.
+        self._results: dict[int, int] = {}  # The first result, by the number of the question.
 
     # -- the log ------------------------------------------------------------------------------------------------------------------
 
@@ -112,7 +115,7 @@ class AskTruth(Truth):
         seen = self._kernel.seen
         actors = self.state.actors
         encoded = decode_command(record)
-        command = decode(encoded.op, encoded.data, self.state.format)
+        command = decode(encoded.op, encoded.data)
         grants = actors.keyed[KEYED].grants if KEYED in actors else {}
         before = [(grant, grant.commit) for grant in grants.values()]
         actors.asks.ask = self._observe
@@ -127,7 +130,7 @@ class AskTruth(Truth):
             for step in command.commits:
                 if token := stored.get((step.key, step.grant, step.number)):
                     self._step((KEYED, step.key), step, step.handled, token)
-        elif isinstance(command, ChangeKey) and seen["commands repeated"] == repeats and self.state.format >= FORMAT_13:
+        elif isinstance(command, ChangeKey) and seen["commands repeated"] == repeats:
             self._delete((KEYED, command.key))
         for place in self._world.places:
             if place[0] in actors:
@@ -143,11 +146,14 @@ class AskTruth(Truth):
     def _observe(self, caller: Party, token: int, ask: Ask) -> Output | None:
         """Let the rules take an ask, and note the deadlocks, which a later step of the command may erase."""
         asks = self.state.actors.asks
+        is_fresh = ask.id not in asks.open.get(caller, ()) and asks.outcome(caller, ask.id, ask.digest) is None
+        run = ask.mail.ticket if IDENTITY_HEADER in (ask.mail.headers or {}) else b""
         output = Asks.ask(asks, caller, token, ask)
         self._current.setdefault((caller, ask.id), ask.digest)
         outcomes = {each: asks.outcome(*each, digest) for each, digest in self._current.items()}
         answers = {each: outcome for each, outcome in outcomes.items() if outcome is not None}
-        self._refused.append({each for each, answer in answers.items() if answer.target in (DEADLOCK, DEADLOCK_AFTER_SENDING)})
+        refused = {each for each, answer in answers.items() if answer.target in (DEADLOCK, DEADLOCK_AFTER_SENDING)}
+        self._observed.append(Observed(is_fresh, run, refused))
         return output
 
     def _step(self, place: Place, step: KeyCommit | Checkpoint, handled: int, token: int) -> None:
@@ -156,15 +162,13 @@ class AskTruth(Truth):
             value = self.calls[call]
             kernel.require(self._effects.setdefault(value, call) == call, f"once: {value} has a second effect in {place}")
         if step.notes is not None and step.notes.unused:
-            kernel.seen["unused outcomes"] += 1
-            ended = [_value_of(message) for message in islice(self._mailboxes[place], handled)]
-            may_race = REORDERED in step.notes.unused and self._world.impatient > 0  # each attempt has other timeouts
-            may_deviate = may_race or any(self._may_deviate(place, value) for value in ended)
-            kernel.require(may_deviate, f"alert: {ended} have used all their outcomes, in their first order")
+            kernel.require(DEADLOCKED in step.notes.unused, f"alert: {place} reports {step.notes.unused}")
         for _ in range(handled):
             message = self._mailboxes[place].popleft()
             kernel.seen["messages handled"] += 1
-            self._handled.add(_value_of(message))
+            self._handled.add(value := _value_of(message))
+            if value not in self._effects:
+                self._failed.add(value)
             kernel.seen["messages that end while they wait"] += any(each.seq == message.seq for each in self._edges(place))
             self._waits[place] = {ask: wait for ask, wait in self._waits[place].items() if wait.seq != message.seq}
         kernel.seen["replies behind a publish"] += bool(step.replies and step.outputs)
@@ -183,13 +187,9 @@ class AskTruth(Truth):
             self._kernel.seen["half-done messages deleted"] += 1
             self._step(place, KeyCommit(place[1], 0, 0, 1, None, {}, []), 1, 0)
 
-    def _may_deviate(self, place: Place, value: int) -> bool:
-        """Return whether the last attempt at a message may have left out an ask."""
-        return value not in self._effects or any(each.changes for asks in self._world.plan_of(place, value) for each in asks)
-
     def alerted(self, text: str, key: str) -> None:
-        """Check an error that a turn logs. `_step` checks those about outcomes."""
-        if UNUSED not in text and REORDERED not in text:
+        """Check an error that a turn logs. `_step` checks those about deadlocks."""
+        if DEADLOCKED not in text:
             self._kernel.after(0.0, partial(self._kernel.fail, f"alert: an actor {text}"))
 
     def _end_starts(self, place: Place, token: int) -> None:
@@ -210,7 +210,12 @@ class AskTruth(Truth):
     # -- circles ------------------------------------------------------------------------------------------------------------------
 
     def _edges(self, caller: Place) -> list[Wait]:
-        return [wait for wait in self._waits[caller].values() if wait.waits and wait.value not in self._handled]
+        return [wait for wait in self._waits[caller].values() if wait.waits and not self._has_ended(wait)]
+
+    def _has_ended(self, wait: Wait) -> bool:
+        """Return whether the callee has handled the run for which an ask waits."""
+        runs = self._runs[wait.value]
+        return wait.run in runs and (wait.run != runs[-1] or wait.value in self._handled)
 
     def _circles(self, chain: list[Wait], goal: Place) -> Iterator[list[Wait]]:
         """Yield each way in which a chain of waits continues to an actor."""
@@ -223,27 +228,37 @@ class AskTruth(Truth):
     def _ask(self, caller: Place, ask: Ask, token: int) -> None:
         kernel = self._kernel
         value = _value_of(ask.mail)
-        refused = self._refused.popleft()
+        observed = self._observed.popleft()
+        kernel.require(json.loads(ask.mail.data) == value, f"path: {caller} has stored an ask of {value} with other arguments")
         question = self.questions.get(value)
         if question is not None and (left := [each for each in self._edges(caller) if each.value in question.follows]):
             kernel.fail(f"deadlock: {caller} has gone on to {value}, but has not withdrawn {left}")
         is_again = ask.id in self._waits[caller]
         kernel.seen["asks of keys" if caller[1] else "asks of named actors"] += 1
         kernel.seen["asks in on_start"] += not ask.seq
-        kernel.seen["ids of several callers"] += not is_again and value in self._asked and question is None
-        self._asked.setdefault(value, ask.mail.data)
-        wait = self._waits[caller].setdefault(ask.id, Wait((ask.actor, key_in(ask.mail.headers)), value, ask.mail.data, ask.seq, token))
+        kernel.seen["ids of several callers"] += not is_again and value in self.asked and question is None
+        self.asked.add(value)
+        wait = self._waits[caller].setdefault(ask.id, Wait((ask.actor, key_in(ask.mail.headers)), value, ask.seq, token))
         kernel.seen["asks made again"] += is_again
         kernel.seen["waits that a new turn continues"] += wait.token != token and wait in self._edges(caller)
-        if question is not None and wait.data != ask.mail.data:
-            wait.waits = False
-            return
+        if observed.is_fresh:
+            kernel.require(
+                not is_again or value in self._failed or value not in self._sent or wait.is_deadlock, f"once: {value} is asked anew"
+            )
+            wait.run = observed.run
+            wait.is_deadlock = False
         if wait.callee not in self._world.places:
             return
         wait.waits = not wait.is_deadlock
-        self._break_circles(caller, wait, refused)
+        self._break_circles(caller, wait, observed.refused)
         if wait.waits:
             self._sent.add(value)
+        if wait.waits and wait.run not in self._runs[value]:
+            kernel.require(value in self._handled and value not in self._effects, f"once: {value} runs again, although it has not failed")
+            kernel.seen["callees run again"] += 1
+            self._runs[value].append(wait.run)
+            self._handled.remove(value)
+            self._arrived.remove(value)
 
     def _break_circles(self, caller: Place, new: Wait, refused: set[tuple[Place, bytes]]) -> None:
         """Check that the asks which have got a `Deadlock` were in circles, and that none is left."""
@@ -271,48 +286,34 @@ class AskTruth(Truth):
 
     # -- callers ------------------------------------------------------------------------------------------------------------------
 
-    def got(self, caller: Place, question: Question, message: int | str, outcome: object) -> None:
+    def got(self, caller: Place, question: Question, message: int | str, outcome: object, is_start: bool) -> None:
         """Check what an actor's ask has returned or raised."""
         kernel = self._kernel
         value = question.value
         kernel.note(caller[0], "outcome", (caller[1], message, outcome))
-        if value not in self._asked and isinstance(outcome, InvalidRequest) and self._may_replace_another(question):
-            kernel.seen["new asks beside changed ones"] += 1
-            return
-        kernel.require(value in self._asked, f"reply: {value} gets {outcome!r}, but its ask is not stored")
-        if not question.has_id and json.loads(self._asked[value]) != message:
-            kernel.seen["changed arguments"] += 1
-            kernel.require(isinstance(outcome, InvalidRequest), f"reply: {message!r} has other arguments, but gets {outcome!r}")
-            return
-        kernel.seen["outcomes given again"] += question.number in self._outcomes
-        first = self._outcomes.setdefault(question.number, repr(outcome))
-        kernel.require(first == repr(outcome), f"once: {value} gets {outcome!r} after {first}")
+        kernel.require(value in self.asked and message == value, f"reply: {message!r} gets {outcome!r}, but its ask is not stored")
+        if isinstance(outcome, Exception):
+            kernel.require(is_start or is_deliberate(outcome), f"hidden: the ask of {value} raises {outcome!r}")
+        kernel.seen["outcomes given again"] += question.number in self._results
+        if isinstance(outcome, int) or question.number in self._results:
+            first = self._results.setdefault(question.number, outcome)
+            kernel.require(first == outcome, f"once: {value} gets {outcome!r} after {first}")
         if question.callee not in self._world.places:
             kernel.seen["wrong addresses"] += 1
             kernel.require(isinstance(outcome, InvalidRequest), f"reply: {question} has a wrong address, but gets {outcome!r}")
         elif isinstance(outcome, Deadlock) and (caller, value) in self._deadlocks:
             kernel.seen["deadlocks after sending"] += outcome.sent
-            is_true = question.has_id or outcome.sent == (value in self._sent)
+            is_true = question.has_id or value in self._failed or outcome.sent == (value in self._sent)
             kernel.require(is_true, f"reply: the deadlock of {value} has sent={outcome.sent}")
         else:
             self._check_reply(value, outcome)
-
-    def _may_replace_another(self, question: Question) -> bool:
-        """Return whether its message has a stored ask of that callee which no repeat uses.
-
-        A turn can't know which new ask stands for that one, so it sends none.
-        """
-        others = (each for each in self.questions.values() if (each.asker, each.callee) == (question.asker, question.callee))
-        # A later ask is unused too, if this one has timed out before it was stored, and now has other arguments.
-        unused = (each for each in others if each.changes or (question.changes and question.value in each.follows))
-        return not question.has_id and any(each.value in self._asked for each in unused)
 
     def _check_reply(self, value: int, outcome: object) -> None:
         kernel = self._kernel
         if isinstance(outcome, HandlerFailed):
             kernel.seen["errors as replies"] += 1
             rule = "deadlock" if isinstance(outcome, Deadlock) else "reply"  # a callee passes its own on
-            kernel.require(value in self._handled - self._effects.keys(), f"{rule}: {value} gets {outcome!r}, but has not failed")
+            kernel.require(value in self._failed, f"{rule}: {value} gets {outcome!r}, but has not failed")
         else:
             kernel.seen["replies"] += 1
             kernel.require(self._effects.get(value) == outcome, f"reply: {value} gets {outcome!r}, which is not its stored call")

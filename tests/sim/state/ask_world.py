@@ -1,6 +1,6 @@
 """The `asks` world: keys and named actors that ask each other, under the faults of `keys`.
 
-Each message has a plan, which all its attempts follow. They differ in their timeouts, their failures and some arguments.
+Each message has a plan, which all its attempts follow. They differ in their failures, and some try other arguments.
 
 The real `KeyRunner` and `NamedRunner` run the calls as asyncio tasks on a simulated event loop. Calls make chains, circles and several
 asks at once, also in `on_start`. They time out, cancel, fail, share a `message_id`, change their arguments, and publish before they
@@ -35,6 +35,7 @@ class AskWorld(KeyWorld):
 
     Attributes:
         impatient: The share of asks with a timeout.
+        patience: The timeout of all other asks, if they have one.
         publishing: The share of calls that publish.
         origins: {value of an ask: the message with which its chain has begun}.
     """
@@ -47,6 +48,9 @@ class AskWorld(KeyWorld):
         self.places = [(KEYED, key) for key in "pqrstuvw"[: choice((3, 5, 8))]] + [(name, "") for name in self.patterns]
         self.concurrency = choice((1, 1, 4))
         self.impatient = choice((0.0, 0.2, 0.5))
+        # An ask is retried until its timeout if its callee was deleted, or has failed for another caller with the same id.
+        self.patience = choice((None, None, 4.0))
+        self.deletes_keys = self.patience is not None
         self.publishing = choice((0.0, 0.2, 0.6))
         self.origins: dict[int, int] = {}
         self._depths: dict[int, int] = {}
@@ -82,6 +86,10 @@ class AskWorld(KeyWorld):
                 plan.append([self._question(caller, value, follows) for _ in range(choice((1, 1, 1, 1, 2, 3)))])
         return self._plans[value]
 
+    def may_fail(self, value: int) -> bool:
+        """Return whether an unexpected error of a message would block no caller for ever."""
+        return self.patience is not None or all(each.value != value for each in self._with_id)
+
     def _question(self, caller: Place, asker: int, follows: tuple[int, ...]) -> Question:
         kernel = self.kernel
         value = self.number()
@@ -90,7 +98,20 @@ class AskWorld(KeyWorld):
         callee = (KEYED, "") if kernel.chance(0.02) else self.target()
         if callee == caller and kernel.chance(0.8):
             callee = kernel.random.choice([place for place in self.places if place[0] == KEYED and place != caller])
-        question = Question(value, callee, value, kernel.chance(0.15), kernel.chance(0.2), follows, asker)
+        has_id = kernel.chance(0.15)
+        # An ask to a wrong address is retried until its timeout.
+        is_impatient = kernel.chance(self.impatient) or callee not in self.places
+        question = Question(
+            number=value,
+            callee=callee,
+            value=value,
+            has_id=has_id,
+            changes=not has_id and kernel.chance(0.2),
+            follows=follows,
+            timeout=kernel.random.choice((0.003, 0.02, 0.1, 1.0)) if is_impatient else self.patience,
+            cancels=kernel.chance(0.3),
+            passes_error_on=kernel.chance(0.25),
+        )
         self.origins[value] = self.origins.get(asker, asker)
         self._depths[value] = self._depths.get(asker, 0) + 1
         if question.has_id:

@@ -55,7 +55,7 @@ def node_promises_too_much() -> Patch:
 def renewal_covers_absent_processes() -> Patch:
     """The leader renews for all processes of a node."""
     original = LeaderLeases.renew
-    return LeaderLeases, "renew", lambda self, node, now, processes=(): original(self, node, now)
+    return LeaderLeases, "renew", lambda self, node, now, processes: original(self, node, now, self.state.ownership.processes(node))
 
 
 def renewed_without_applying() -> Patch:

@@ -19,10 +19,11 @@ from coterie.durable.encoding.outputs import mail_of
 from coterie.durable.running.activation import Activation
 from coterie.durable.running.key_runner import KeyRunner
 from coterie.durable.turns.suspects import at_once
-from coterie.proto.formats import FORMAT_12, FORMAT_13, FORMAT_14
+from coterie.proto.formats import FORMAT_15
 from coterie.sdk.holder import HolderPorts
 from coterie.sdk.shared.lock_requests import LockItem
-from coterie.state.durable.commands import KEYS, AskLimit, RegisterActor
+from coterie.state.durable.commands import AskLimit, RegisterActor
+from coterie.state.durable.messages import KEYS
 from coterie.state.messages import outcomes_of
 from coterie.state.positions import PREFIX
 from tests.sim.state.actor_hosts import PAUSE, Host, PlannedError
@@ -123,7 +124,6 @@ class KeyHost:
     To its `KeyRunner`, it is the engine, the keeper and the threads.
     """
 
-    has_format_10 = has_format_11 = True
     admit = staticmethod(at_once)
 
     def __init__(self, process: KeyProcess, name: str = KEYED) -> None:
@@ -139,16 +139,8 @@ class KeyHost:
         self.link = SimpleNamespace(node=process.node.id, ask=process.ask, link=self, ended=succeeded())
 
     @property
-    def has_format_12(self) -> bool:
-        return self._world.truth.state.format >= FORMAT_12
-
-    @property
-    def has_format_13(self) -> bool:
-        return self._world.truth.state.format >= FORMAT_13
-
-    @property
-    def has_format_14(self) -> bool:
-        return self._world.truth.state.format >= FORMAT_14
+    def has_format_15(self) -> bool:
+        return self._world.truth.state.format >= FORMAT_15
 
     def register(self) -> None:
         def registered(answer: LightFuture) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 
-from coterie.proto.formats import FORMAT_12
 from coterie.state.durable.key_tables import ASKED, AWAITED, COMMON, Head
 from coterie.state.durable.keys import Keys
 from coterie.state.state import SharedState
@@ -17,7 +16,6 @@ class LineChecks:
     def __init__(self, kernel: Kernel, name: str) -> None:
         self._kernel = kernel
         self._name = name
-        self._uncounted: set[str] = set()  # the keys that have had asks ever since an earlier format
         self._lines: dict[str, int] = {}  # by key
         self._passed = Counter[tuple[int, int]]()  # {the first line and place: the keys of the other kind that went before it}
 
@@ -26,21 +24,13 @@ class LineChecks:
             return
         heads = list(keys.rows.heads)
         for head in heads:
-            self._check_count(keys, head, state.format >= FORMAT_12)
-        self._uncounted &= {head.key for head in heads}
-        if state.format >= FORMAT_12:
-            self._check_turns(keys, bool(state.actors.asks.open))
+            self._check_count(keys, head)
+        self._check_turns(keys, bool(state.actors.asks.open))
         self._lines = {head.key: head.line for head in heads if head.place}
 
-    def _check_count(self, keys: Keys, head: Head, counts: bool) -> None:
+    def _check_count(self, keys: Keys, head: Head) -> None:
         asks = sum(each.message.asks for each in keys.rows.messages(head))
-        if not asks:
-            self._uncounted.discard(head.key)
-        elif not counts:
-            self._uncounted.add(head.key)
-        self._kernel.seen["asks that outlast their format"] += counts and head.key in self._uncounted
-        is_right = 0 <= head.asks <= asks * counts if head.key in self._uncounted else head.asks == asks
-        self._kernel.require(is_right, f"lines: {head} has {asks} asks")
+        self._kernel.require(head.asks == asks, f"lines: {head} has {asks} asks")
         if head.place and head.line in (ASKED, COMMON):
             self._kernel.require((head.line == ASKED) == bool(head.asks), f"lines: {head} is in the wrong line")
 

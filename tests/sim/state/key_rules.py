@@ -16,8 +16,9 @@ from coterie.durable.turns.verdicts import DEATHS
 from coterie.proto.command import STATE_TOPIC, decode_command
 from coterie.proto.raft_messages import COMMAND, LogEntry
 from coterie.proto.record_batch import KEY_HEADER, decode_timed
-from coterie.state.commands import decode
-from coterie.state.durable.commands import ChangeKey, Checkpoint, KeyCommits, Message, Tick
+from coterie.state.codec import decode
+from coterie.state.durable.commands import ChangeKey, Checkpoint, KeyCommits
+from coterie.state.durable.messages import Message, Tick
 from coterie.state.state import SharedState
 from tests.sim.state.actor_rules import RULES
 from tests.sim.state.key_lines import LineChecks
@@ -137,7 +138,7 @@ class KeyTruth(Truth):
         if self._kernel.seen["commands repeated"] > repeats:
             return
         encoded = decode_command(record)
-        command = decode(encoded.op, encoded.data, self.state.format)
+        command = decode(encoded.op, encoded.data)
         mailboxes = {place: mailbox_of(self.state, place) for place in self._world.places if place[0] in self.state.actors}
         for place, waiting in mailboxes.items():
             self._follow(place, {message.seq for message in waiting}, command)

@@ -7,9 +7,8 @@ Calls decide at random: they fail, tell each other, delete their key, and set, r
 the class decline messages and states, and an operator deletes keys.
 
 After each command, `key_rules` compares all states and timers with a model. Each message takes effect once and in order, and no key has
-two holders. Keys with and without asks take turns, also after an upgrade from format 11. A timer arrives once, or never after it was
-replaced or cancelled, and at most one tick waits. At the end, all mail is handled and all replicas agree. `key_bugs.py` has the
-deliberate bugs.
+two holders. Keys with and without asks take turns. A timer arrives once, or never after it was replaced or cancelled, and at most
+one tick waits. At the end, all mail is handled and all replicas agree. `key_bugs.py` has the deliberate bugs.
 
 Stand-ins replace `ClassHost` and all threads, and seeds shrink some limits. Seven of eight seeds have only one node.
 """
@@ -18,13 +17,11 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from contextlib import ExitStack
-from functools import partial
 from unittest import mock
 
 from coterie.durable.definition import ActorClass
 from coterie.durable.running import key_runner
 from coterie.durable.turns import key_worker, named_turn
-from coterie.proto.formats import FORMAT_11
 from coterie.state.durable import keys, upkeep
 from coterie.state.durable.commands import ChangeKey
 from tests.sim.state.actor_world import CLUSTER_FAULTS, NODE_FAULTS, PROCESS_FAULTS, ActorFaults, ActorWorld
@@ -53,7 +50,7 @@ def size_of(seed: int) -> int:
 
 class KeyFaults(ActorFaults):
     def _delete_key(self) -> None:
-        if (process := self._process()) is not None and (key := self._world.target()[1]):
+        if self._world.deletes_keys and (process := self._process()) is not None and (key := self._world.target()[1]):
             process.command(ChangeKey(KEYED, key))
 
 
@@ -66,6 +63,8 @@ class KeyWorld(ActorWorld):
         upgraded: The share of the processes that have the new one.
         sent: {message of a caller: its receiver}.
     """
+
+    deletes_keys = True
 
     def __init__(self, seed: int, nodes: int = 3, faults: Collection[str] = ()) -> None:
         super().__init__(seed, nodes)
@@ -98,17 +97,14 @@ class KeyWorld(ActorWorld):
             self.kernel.after(FAULT_SECONDS / 2, self._roll_back)
 
     def crowd(self) -> None:
-        """Send bursts to more keys than have a slot. Format 11 ends with the second one."""
+        """Send bursts to more keys than have a slot."""
         self.places += [(KEYED, key) for key in "abcdefgh"]
-        self.older = {"old": FORMAT_11}
         for number in range(1, BURSTS + 1):
-            self.kernel.after(FAULT_SECONDS * number / (BURSTS + 1), partial(self._burst, ends_format_11=number == 2))
+            self.kernel.after(FAULT_SECONDS * number / (BURSTS + 1), self._burst)
 
-    def _burst(self, ends_format_11: bool) -> None:
+    def _burst(self) -> None:
         if processes := self.processes():
             self._send(self.kernel.random.choice(processes), len(self.places))
-        if ends_format_11:
-            self.older = {}
 
     def _roll_back(self) -> None:
         """Replace all processes with old ones, so that none can read some states."""

@@ -27,7 +27,7 @@ from coterie.proto.command_state import chunk_blocks
 from coterie.proto.formats import FORMAT_8
 from coterie.proto.raft_messages import COMMAND, LogEntry, Server
 from coterie.proto.record_batch import decode_timed, encode_batch, encode_entry
-from coterie.state.commands import skip_command
+from coterie.state.codec import skip_command
 from coterie.state.commits import Commit, stored_state
 from coterie.state.core import StateCore
 from coterie.state.messages import ProcessEnded, ProcessStarted, RenewLease
@@ -122,7 +122,6 @@ class NodeRun:
             read_index=lambda leader, timeout: self._call(leader, timeout, NodeRun._last_command),
             confirm=self._confirm,
             renew=self._renew,
-            all_read=lambda form: True,
             refusal=lambda: judge(Signs(disk_full="full")).refusal(node.id) if node.full else None,
             has_ended=node.proven_dead.__contains__,
             has_begun=lambda process, *attempt: node.has_file(process) and (process, *attempt) in self.world.begun,
@@ -324,7 +323,7 @@ class NodeRun:
     # -- the publisher ------------------------------------------------------------------------------------------------------------
 
     def _propose(self, message: ProposeCommands) -> bool:
-        for records, timeout, forced, _, reply in message.requests:
+        for records, timeout, forced, reply in message.requests:
             self._queue.append(Publish(records, self.kernel.now + timeout, forced, partial(_resolve, reply)))
         return True
 

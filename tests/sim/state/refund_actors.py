@@ -1,26 +1,38 @@
 """The application of the `refunds` world: orders that charge, ship, and undo both.
 
-It replaces the orders of `finish_actors`, and keeps their faults.
+It replaces the orders of `order_actors`, and keeps their faults.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from enum import Enum, auto
 from functools import partial
 from typing import Any
 
 from coterie.actors.errors import CallCancelled, DeadlineExceeded, GaveUp
-from tests.sim.state.actor_hosts import PlannedError
-from tests.sim.state.finish_actors import AsyncTrader, BlockingTrader, OldAsyncTrader, OldBlockingTrader, Refused, Trader, awaited
-from tests.sim.state.finish_rules import MEANT, Job
-from tests.sim.state.refund_rules import OUTAGE, REFUNDED, SHIPPED, Attempt, Branch, Errand, Limit, Order, Reaction
+from coterie.state.durable.messages import Identity
+from tests.sim.state.actor_hosts import PlannedError, Refused
+from tests.sim.state.order_actors import AsyncTrader, BlockingTrader, OldAsyncTrader, OldBlockingTrader, Trader, awaited
+from tests.sim.state.order_rules import MEANT, Job
+from tests.sim.state.refund_rules import OUTAGE, REFUNDED, SHIPPED, Attempt, Branch, Errand, Limit, Order
 
 FINAL = (GaveUp, CallCancelled)
 
 
+class Version(Enum):
+    ORIGINAL = auto()
+    PATCHED = auto()
+    BAD = auto()
+
+
 class Seller(Trader):
     async def _sell(self, order: Order) -> str:
+        # An order that began in the bad version would need that version to end. So that version differs only for begun orders.
+        if self._process.version is Version.BAD and order.has_begun:
+            return await self._leave_path(order)
         attempt = Attempt(self.token, self._world.number())
         if self._kernel.chance(0.2):  # so that a cancel can remove a message that runs
             await self._sleep(0.1)
@@ -34,27 +46,54 @@ class Seller(Trader):
                 await awaited(self.node.refuse_cancel())
                 order.has_passed_guard = True
             point = "ship"
-            await self._ship(order)
+            await self._screen_and_ship(order)
         except (*FINAL, Refused, DeadlineExceeded, TimeoutError) as error:
             branch = Branch(point, type(error))
             self._took_failure(order, attempt, branch, str(error))
-            await self._perhaps_pass_on(order, error)
+            if not order.undoes:
+                raise
+            if self._is_due(order, "caught"):
+                raise PlannedError from error
             return await self._undo(order, partial(self._truth.bind, order, attempt, branch))
         self._truth.took(order, attempt, Branch(point, None))
         return SHIPPED
 
+    async def _leave_path(self, order: Order) -> str:
+        self._kernel.seen["attempts of the bad version"] += 1
+        match self._kernel.random.choice(("renames", "returns", "refuses")):
+            case "renames":
+                await self._use(order, "pay", partial(self._truth.report, f"path: {order} is charged under another name"))
+            case "refuses":
+                order.futile.clear()  # This deliberate error must not end the order.
+                raise Refused("the bad version has ended the order")
+        return REFUNDED
+
     def _took_failure(self, order: Order, attempt: Attempt, branch: Branch, text: str) -> None:
-        self._truth.took(order, attempt, branch, text)
+        # Code without the patch can't follow the path of a patched order, and its own timer may expire before it gets `PathChanged`.
+        # `bind` checks that no work follows.
+        if not (branch.error is TimeoutError and self._process.version is not Version.PATCHED and order.was_patched):
+            self._truth.took(order, attempt, branch, text)
+
+    async def _screen_and_ship(self, order: Order) -> None:
+        is_new = self._process.version is Version.PATCHED and self.node.patched("screening")
+        if self._process.version is Version.PATCHED:
+            self._kernel.seen["new sides of the patch" if is_new else "old sides of the patch"] += 1
+        if is_new:
+            order.was_patched = True
+            await self._use(order, "screen", partial(self._truth.took_side, order, True))
+        await self._ship(order)
+        self._truth.took_side(order, is_new)
 
     async def _ship(self, order: Order) -> None:
         order.ships_since = min(order.ships_since, self._kernel.now)
         match order.limit:
             case Limit.GIVE_UP:
                 try:
-                    await self._do(order, "ship", give_up_after=order.seconds)
-                except PlannedError:
-                    if not self._turn.lost:
-                        self._truth.report(f"hidden: {order} sees an unexpected error")
+                    await self._do(order, "ship", **({"attempts": order.tries} if order.tries else {"give_up_after": order.seconds}))
+                except GaveUp:
+                    self._kernel.seen["steps out of attempts"] += bool(order.tries)
+                    if order.failed_tries < order.tries:
+                        self._truth.report(f"early: {order} gives up after {order.failed_tries} of {order.tries} attempts")
                     raise
             case Limit.TIMEOUT:
                 await self._do(order, "ship", timeout=order.seconds)
@@ -77,17 +116,6 @@ class Seller(Trader):
             except ExceptionGroup as errors:
                 raise errors.exceptions[0] from None
 
-    async def _perhaps_pass_on(self, order: Order, error: Exception) -> None:
-        if order.reaction is Reaction.NONE:
-            raise error
-        if isinstance(error, FINAL):
-            if self._is_due(order, "caught"):
-                raise PlannedError from error
-        elif order.reaction is not Reaction.UNDO:
-            await self._use(order, "alert")
-            self._kernel.seen["failures passed on"] += 1
-            raise PlannedError from (error if order.reaction is Reaction.PASS_ON else None)
-
     async def _undo(self, order: Order, has_begun: Callable[[], object]) -> str:
         try:
             if not await self._use(order, "revoke", has_begun):
@@ -105,7 +133,8 @@ class Seller(Trader):
             await self._use(order, service, **options)
         else:
             name, key = errand.place
-            await awaited(self.node.actor_named(name, key=key or None).using(**options).ask(AsyncTrader.handle, errand.value))
+            with self._watching(order):
+                await awaited(self.node.actor_named(name, key=key or None).using(**options).ask(AsyncTrader.handle, errand.value))
 
     async def _move(self, errand: Errand) -> str:
         _check_outage(errand.order, errand.service)
@@ -118,15 +147,38 @@ class Seller(Trader):
         def begin() -> None:
             self._truth.run_step(job, service, attempt)
             has_begun()
+            if has_result:
+                self._truth.report(f"once: the step {service!r} of {job} runs, although its result is stored")
 
+        has_result = (job.place, *Identity.of(self._turn.current)[:2], service) in self._truth.results
         job.has_called = True
         attempt = self.record.attempt
         order = job.order if isinstance(job, Errand) else job
         function = _hang if (service, order.outage) == ("ship", "hangs") else self._service()
         answer = partial(self._serve, order, service, str(self.node.uuid(service)))
-        return await awaited(self.node.using(**options).step_as(bool, service, function, begin, answer))
+        with self._watching(job):
+            return await awaited(self.node.using(**options).step_as(bool, service, function, begin, answer))
+
+    @contextmanager
+    def _watching(self, job: Job) -> Iterator[None]:
+        """Report an unexpected error that reaches the method."""
+        try:
+            yield
+        except (*FINAL, Refused, DeadlineExceeded):
+            raise
+        except Exception as error:
+            if not self._turn.lost:
+                self._truth.report(f"hidden: {job} sees {error!r}")
+            raise
 
     def _serve(self, order: Order, service: str, key: str) -> bool:
+        try:
+            return self._try_service(order, service, key)
+        except Exception:
+            order.failed_tries += service == "ship"
+            raise
+
+    def _try_service(self, order: Order, service: str, key: str) -> bool:
         _check_outage(order, service)
         if service == "ship" and self._is_due(order, "refusal"):
             raise Refused(f"no parcels today, {MEANT}")

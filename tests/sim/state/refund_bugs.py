@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from itertools import takewhile
 from typing import Any
 from unittest import mock
 
-from coterie.durable.turns import stored_failures
-from coterie.durable.turns.deadlines import Deadlines
-from coterie.durable.turns.finishing_waits import FinishingWaits
-from coterie.durable.turns.stored_failures import Failure, StoredFailures
+from msgspec.structs import replace
+
+from coterie.durable.turns.cursor import Cursor
+from coterie.durable.turns.path_recorder import Recorder
 from coterie.durable.turns.turn import Turn
+from coterie.durable.turns.waits import Waits
 from coterie.state.durable import cancels, keys
-from coterie.state.durable.commands import MarkKind, mark_of
+from coterie.state.durable.journal_values import EventKind, MarkKind, mark_of
 from coterie.state.durable.journals import Journals
 from tests.sim.state.bugs import Patch
 from tests.sim.state.refund_rules import Limit
@@ -35,17 +37,30 @@ def _with(owner: object, name: str, patch: Patch) -> Patch:
     return _around(owner, name, run)
 
 
-# -- stored failures --------------------------------------------------------------------------------------------------------------
+# -- paths and stored failures ----------------------------------------------------------------------------------------------------
+
+
+def new_work_ignores_the_path() -> Patch:
+    """A new wait begins before the method has asked for the stored path."""
+    return Cursor, "is_done", property(lambda self: True)
+
+
+def path_lacks_the_outcomes() -> Patch:
+    """The path has no outcomes, so a retry never finds its way back to the refund."""
+    return Recorder, "note_end", lambda *args: None
 
 
 def _not_replayed(kind: MarkKind) -> Patch:
-    def meet(original: Callable[..., None], self: FinishingWaits, wait: Any, mark: Any, is_closing: bool) -> None:
-        if mark_of(mark) is kind:
-            self._start_anew(wait, is_closing)
-        else:
-            original(self, wait, mark, is_closing)
+    """Let an attempt miss the failures of one kind, and the path that has followed them."""
 
-    return _around(FinishingWaits, "_meet", meet)
+    def read(original: Callable[..., None], self: Cursor, actor: str, page: Any, now: float) -> None:
+        if failed := {each.digest for each in page.entries or () if mark_of(each) is kind}:
+            events = takewhile(lambda each: each.kind is not EventKind.ENDED or each.wait not in failed, page.path.events)
+            entries = [each for each in page.entries if mark_of(each) is not kind]
+            page = replace(page, entries=entries, path=replace(page.path, events=list(events)))
+        original(self, actor, page, now)
+
+    return _around(Cursor, "__init__", read)
 
 
 def refused_step_runs_again() -> Patch:
@@ -75,35 +90,7 @@ def cancel_is_not_replayed() -> Patch:
 
 def refund_precedes_its_failure() -> Patch:
     """The next step begins without the commit of a timeout or a cancellation."""
-    return _around(StoredFailures, "bind", lambda original, self: original(self)[:0])
-
-
-def context_passes_a_failure_on() -> Patch:
-    """A refund that fails inside `except` makes the call forget what it has caught."""
-    return _around(StoredFailures, "forget", lambda original, self, error: original(self, error.__context__ or error))
-
-
-def final_failure_is_passed_on() -> Patch:
-    """`GaveUp` and `CallCancelled` are forgotten like the older failures."""
-    return stored_failures, "_OLDER", (*stored_failures._OLDER, *stored_failures.FINAL)
-
-
-def _never_forgotten(as_guess: bool) -> Patch:
-    def forget(original: Callable[..., Any], self: StoredFailures, error: BaseException) -> tuple[list[Failure], bool]:
-        failures, is_guess = original(self, error)
-        return ([], False) if is_guess == as_guess else (failures, is_guess)
-
-    return _around(StoredFailures, "forget", forget)
-
-
-def passed_on_failure_stays() -> Patch:
-    """A call that ends with its failure gets no other try."""
-    return _never_forgotten(as_guess=False)
-
-
-def replaced_failure_stays() -> Patch:
-    """A call that raises its own error after a failure gets no other try."""
-    return _never_forgotten(as_guess=True)
+    return _around(Recorder, "bind", lambda original, self: self._marks.clear() or original(self))
 
 
 # -- giving up --------------------------------------------------------------------------------------------------------------------
@@ -112,16 +99,16 @@ def replaced_failure_stays() -> Patch:
 def deadline_begins_anew() -> Patch:
     """Each attempt has the whole `give_up_after`."""
 
-    def add(original: Callable[..., None], self: Deadlines, *args: object) -> None:
-        self._replay.began = {}
+    def limit(original: Callable[..., None], self: Waits, *args: object) -> None:
+        self._cursor.began = {}
         original(self, *args)
 
-    return _around(Deadlines, "add", add)
+    return _around(Waits, "_limit", limit)
 
 
 def deadline_comes_early() -> Patch:
     """A wait gives up after half of its time."""
-    return _around(Deadlines, "add", lambda original, self, wait, seconds, now: original(self, wait, seconds / 2, now))
+    return _around(Waits, "_limit", lambda original, self, wait, seconds: original(self, wait, seconds / 2))
 
 
 def pause_outlasts_the_deadline() -> Patch:
@@ -129,25 +116,27 @@ def pause_outlasts_the_deadline() -> Patch:
     original = Turn._plan_retry
 
     def plan_retry(self: Turn, message: Any) -> None:
-        with mock.patch.multiple(FinishingWaits, longest_pause=math.inf, pause_cap=math.inf):
+        if self.message_waits is not None:
+            self.message_waits.pause = None
+        with mock.patch.object(Waits, "longest_pause", math.inf):
             original(self, message)
 
     return Turn, "_plan_retry", plan_retry
 
 
 def step_shows_its_unexpected_error() -> Patch:
-    """A step with `give_up_after` raises the error of its function."""
-
-    def fail_step(original: Callable[..., None], self: FinishingWaits, event: Any) -> None:
-        event.wait.start.give_up_after = None
-        original(self, event)
-
-    return _around(FinishingWaits, "_fail_step", fail_step)
+    """A step raises the unexpected error of its function."""
+    return Waits, "_fail_try", lambda self, wait, error, text: self._set_ready(wait, error)
 
 
 def last_error_is_lost() -> Patch:
     """`GaveUp` doesn't say why."""
-    return FinishingWaits, "_note_last_error", lambda self, wait, text: None
+
+    def end_for_good(original: Callable[..., None], self: Waits, wait: Any, kind: MarkKind) -> None:
+        wait.last_error = ""
+        original(self, wait, kind)
+
+    return _around(Waits, "_end_for_good", end_for_good)
 
 
 # -- cancelling -------------------------------------------------------------------------------------------------------------------
@@ -170,7 +159,7 @@ def cancel_is_never_too_late() -> Patch:
 
 def cancel_lands_again() -> Patch:
     """The steps of the undo raise `CallCancelled` too."""
-    return FinishingWaits, "_must_cancel", property(lambda self: self._is_cancelled)
+    return Waits, "_must_cancel", property(lambda self: self._is_cancelled)
 
 
 def guard_ignores_an_earlier_cancel() -> Patch:
@@ -195,16 +184,14 @@ def half_done_cancel_is_silent() -> Patch:
 
 # {bug: the rule that it breaks, and the orders that show it soonest}
 BROKEN: dict[Callable[[], Patch], tuple[str, Limit]] = {
+    new_work_ignores_the_path: ("path", Limit.NONE),
+    path_lacks_the_outcomes: ("liveness", Limit.REFUSAL),
     refused_step_runs_again: ("branch", Limit.REFUSAL),
     late_answer_beats_the_timeout: ("branch", Limit.TIMEOUT),
     cancelled_wait_runs_again: ("branch", Limit.SCOPE),
-    late_answer_beats_giving_up: ("branch", Limit.GIVE_UP),
-    cancel_is_not_replayed: ("branch", Limit.NONE),
+    late_answer_beats_giving_up: ("liveness", Limit.GIVE_UP),
+    cancel_is_not_replayed: ("liveness", Limit.NONE),
     refund_precedes_its_failure: ("branch", Limit.SCOPE),
-    context_passes_a_failure_on: ("branch", Limit.REFUSAL),
-    final_failure_is_passed_on: ("answer", Limit.GIVE_UP),
-    passed_on_failure_stays: ("liveness", Limit.REFUSAL),
-    replaced_failure_stays: ("liveness", Limit.REFUSAL),
     deadline_begins_anew: ("liveness", Limit.GIVE_UP),
     deadline_comes_early: ("early", Limit.GIVE_UP),
     pause_outlasts_the_deadline: ("liveness", Limit.GIVE_UP),

@@ -16,8 +16,8 @@ from coterie.state.commands import Command, Result, Stepped
 from coterie.state.durable import findings
 from coterie.state.durable.commands import Checkpoint, KeyCommit
 from coterie.state.durable.repairs import CancelMessage, CancelOutcome
-from tests.sim.state.finish_rules import FinishTruth, Job
 from tests.sim.state.key_rules import Place
+from tests.sim.state.order_rules import Job, OrderTruth
 
 OUTAGE = "the courier is down"
 SHIPPED = "shipped"
@@ -33,15 +33,6 @@ class Limit(StrEnum):
     REFUSAL = "a step's deliberate error"
     TIMEOUT = "an ask's timeout"
     SCOPE = "asyncio.timeout"
-
-
-class Reaction(StrEnum):
-    """What an order does about that."""
-
-    UNDO = "undo"
-    PASS_ON = "pass on"  # after a step, so that a retry tries again
-    REPLACE = "replace"  # likewise, with an error that doesn't name its cause
-    NONE = "none"  # it catches nothing
 
 
 class Attempt(NamedTuple):
@@ -70,8 +61,8 @@ class Errand(Job):
 class Order(Job):
     limit: Limit = Limit.NONE
     seconds: float = 0.0  # of that limit
-    tries: int = 0  # In a strict class, this number of `attempts` can replace `give_up_after`.
-    reaction: Reaction = Reaction.UNDO
+    tries: int = 0  # This number of `attempts` can replace `give_up_after`.
+    undoes: bool = True  # If this is False, the order catches nothing.
     outage: str = ""  # each try to ship it "fails", or "hangs"
     has_guard: bool = False  # it calls `refuse_cancel` before it ships
     shipping: Errand | None = None  # None: a step does it
@@ -86,6 +77,8 @@ class Order(Job):
     failed_tries: int = 0  # The step that ships has raised so many errors.
     has_stored_outage: bool = False
     branch: tuple[Attempt, Branch] | None = None  # which all later attempts must take
+    side: bool | None = None  # The answer of `patched` that work has followed.
+    was_patched: bool = False  # Whether an attempt has got True from `patched`.
     has_reached_guard: bool = False
     has_passed_guard: bool = False
     is_removed: bool = False
@@ -94,16 +87,24 @@ class Order(Job):
     is_reported: bool = False
 
     def __repr__(self) -> str:
-        traits = (self.limit, f"{self.seconds} s", self.reaction, self.outage, self.has_guard and "guard", self.shipping and "asks")
+        traits = (
+            self.limit,
+            f"{self.seconds} s",
+            not self.undoes and "no undo",
+            self.outage,
+            self.has_guard and "guard",
+            self.shipping and "asks",
+        )
         return f"<{self.value} to {self.place} from {self.source}, {', '.join(filter(None, traits))}>"
 
 
-class RefundTruth(FinishTruth):
+class RefundTruth(OrderTruth):
     """The committed history of all orders, and the books of the bank and the courier."""
 
     def __init__(self, world: Any) -> None:
         super().__init__(world)
         self.by_ticket: dict[bytes, Order] = {}
+        self.results: set[tuple[Place, str, int, str]] = set()  # Each stored result has its message's topic and `seq`, and its name.
 
     def _orders_at(self, place: Place) -> list[Order]:
         return [job for job in self.jobs.values() if isinstance(job, Order) and job.place == place]
@@ -137,32 +138,30 @@ class RefundTruth(FinishTruth):
         kernel.require(is_true, f"answer: the cancel of {order} answers {outcome}")
 
     def _stored(self, place: Place, commit: Checkpoint | KeyCommit) -> None:
+        self._kernel.seen["changed paths"] += commit.error.startswith("PathChanged")
+        self._kernel.seen["pauses outside the process"] += "is retried" in commit.error
         for order in self._orders_at(place):
             order.has_stored_outage |= f"{OUTAGE} for {order.value}." in commit.error
         super()._stored(place, commit)
-        # A strict method gets the result before that is stored, so only the log can tell.
+        self.results.update((place, step.topic, step.seq, step.name) for step, _ in (commit.notes.results if commit.notes else ()))
+        # A method gets the result before that is stored, so only the log can tell.
         if commit.notes and any(step.name == "charge" for step, _ in commit.notes.results):
             for order in self._orders_at(place):
                 order.has_receipt |= order.has_begun and not order.has_ended and order.branch is None
 
     def _check_report(self, place: Place, report: str, errors: list[str]) -> None:
-        orders = [order for order in self._orders_at(place) if order.has_begun]
-        if findings.CANCELLED in report:
-            self._kernel.seen["half-done cancels reported"] += 1
-            causes = [order for order in orders if order.reaction is Reaction.NONE and order.is_requested]
-            for order in causes:
-                order.is_reported = True
-        elif findings.FORGOTTEN in report:
-            self._kernel.seen["forgotten failures reported"] += 1
-            causes = [order for order in orders if order.reaction is Reaction.REPLACE]
-        else:  # one that has tried again leaves the outcome of its alert unused
-            causes = [order for order in orders if order.reaction in (Reaction.PASS_ON, Reaction.REPLACE)]
-        self._kernel.require(not report or bool(causes) or not self._world.finishes(place), f"report: in {place}, {report}")
+        if not report:
+            return
+        causes = [order for order in self._orders_at(place) if order.has_begun and order.is_requested and not order.undoes]
+        self._kernel.require(findings.CANCELLED in report and bool(causes), f"report: in {place}, {report}")
+        self._kernel.seen["half-done cancels reported"] += 1
+        for order in causes:
+            order.is_reported = True
 
     def _failed(self, job: Job, error: str) -> None:
         if isinstance(job, Order) and job.is_removed:
             return
-        if isinstance(job, Order) and job.reaction is Reaction.NONE and error.startswith("CallCancelled"):
+        if isinstance(job, Order) and not job.undoes and error.startswith("CallCancelled"):
             job.error = error
         else:
             super()._failed(job, error)
@@ -195,6 +194,12 @@ class RefundTruth(FinishTruth):
     def _check_branch(self, order: Order, attempt: Attempt, branch: Branch) -> None:
         if order.branch is not None and attempt > order.branch[0] and branch != order.branch[1]:
             self.report(f"branch: {order} takes {branch} after {order.branch[1]}")
+
+    def took_side(self, order: Order, is_new: bool) -> None:
+        if order.side is None:
+            order.side = is_new
+        elif order.side != is_new:
+            self.report(f"patch: {order} takes both sides")
 
     def run_step(self, job: Job, name: str, attempt: int) -> None:
         super().run_step(job, name, attempt)
@@ -237,7 +242,7 @@ class RefundTruth(FinishTruth):
         kernel = self._kernel
         kernel.require(not (order.is_removed and order.booked), f"removed: {order} is booked")
         kernel.require(not (order.must_be_cancelled and order.parcels), f"cancel: {order} has passed its guard after a cancel")
-        if order.reaction is Reaction.NONE and order.branch is not None:  # nothing undoes its work, so an operator must
+        if not order.undoes and order.branch is not None:  # nothing undoes its work, so an operator must
             is_half_done = order.has_receipt or order.branch[1].point != "charge"
             kernel.require(order.is_reported or not is_half_done, f"report: a cancel ends {order} half done, in silence")
             return

@@ -1,48 +1,62 @@
-"""The `refunds` world: orders with `finish=True` that charge, ship, and undo both after a failure.
+"""The `refunds` world: orders that charge, ship, and undo both after a failure.
 
-It has the runners, the callers and the faults of `finish`. Steps or callees ship and refund. Shipping ends by `give_up_after`, by a step's
-deliberate error, by an ask's timeout, or by `asyncio.timeout`, also around `gather` and a task group. The courier may succeed afterwards,
-and the answers of refunds get lost. Some orders pass their failure on, and rely on another try. Customers cancel at any time, also twice.
+It has the runners, the callers and the faults of `orders`. Steps or callees ship and refund. Shipping ends by `give_up_after`, by
+`attempts`, by a step's deliberate error, by an ask's timeout, or by `asyncio.timeout`, also around `gather` and a task group. The courier
+may succeed afterwards, and the answers of refunds get lost. Any attempt may fail after its undo. Customers cancel at any time, also twice.
 
-For some orders the courier stays down, so only giving up or a cancel can end them. In some seeds, a pause outlasts the run. An operator
-then ends all pauses except theirs.
+For some orders the courier stays down, so only giving up or a cancel can end them. In most seeds, a coroutine soon leaves its process for
+a pause. In some, a pause outlasts the run. An operator then ends all pauses except those of an outage.
+
+Three versions of the shop run side by side: the original, one with a further step behind `patched`, and a bad one. The bad one charges a
+begun order under another name, or ends it at once. When the faults end, the patched version replaces the others.
 
 `refund_rules` counts the money and the parcels, and checks each answer of `cancel`. No attempt may leave a branch that has begun work.
+No method sees an unexpected error of a step or a callee, no order takes both sides of the patch, and the bad version has no effect.
 `refund_bugs.py` has the deliberate bugs.
 
-Processes of 0.9.0, requeues, loops and cancels of ticks are not covered. `make sim` runs this world for every seventh seed.
+Requeues, accepted paths, loops and cancels of ticks are not covered. `make sim` runs this world for every seventh seed.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection
 from functools import partial
+from unittest import mock
 
 from coterie.durable.encoding.outputs import ticket_of
-from coterie.proto.formats import FORMAT_13
-from coterie.state.durable.repairs import CancelMessage, RetryActor
-from tests.sim.state.finish_world import ASYNC, FinishWorld
+from coterie.durable.turns import idling, wait_leaving
+from coterie.state.durable.repairs import CancelMessage, RetryActor, SkipMessage
 from tests.sim.state.key_rules import Place
 from tests.sim.state.key_world import size_of
-from tests.sim.state.refund_actors import AsyncSeller, BlockingSeller, OldAsyncSeller, OldBlockingSeller
-from tests.sim.state.refund_rules import OUTAGE, Errand, Limit, Order, Reaction, RefundTruth
+from tests.sim.state.node import StateNode
+from tests.sim.state.order_world import ASYNC, OrderProcess, OrderWorld
+from tests.sim.state.refund_actors import AsyncSeller, BlockingSeller, OldAsyncSeller, OldBlockingSeller, Version
+from tests.sim.state.refund_rules import OUTAGE, Errand, Limit, Order, RefundTruth
 
 LONG_BACKOFF = 600.0  # seconds
 OF_UNDOS = ("before revoke", "after revoke", "before refund", "after refund", "death")
 OF_ORDERS = ("start", "charged", "caught", "before charge", "after charge", "before ship", "after ship", *OF_UNDOS, *OF_UNDOS)
-# Only `GaveUp` and `CallCancelled` outlast an error of an attempt that has only replayed.
 AFTER_THE_END = ("end", "end", "hang", "state", "reply", "caught")
+SHORT_STAY = 0.5  # A coroutine leaves after so many seconds of pauses. That exceeds each `asyncio.timeout`, which would begin again.
+DEPLOYS = ((Version.PATCHED,), (Version.ORIGINAL, Version.PATCHED), (Version.PATCHED, Version.BAD), tuple(Version))
 
 
-class RefundWorld(FinishWorld):
+class RefundProcess(OrderProcess):
+    def _add_hosts(self) -> None:
+        self.version = Version.PATCHED if self.world.healing else self.kernel.random.choice(self.world.shop_versions)
+        super()._add_hosts()
+
+
+class RefundWorld(OrderWorld):
     """One run.
 
     Attributes:
         order_limits: Each order draws one of them.
+        shop_versions: Each process draws one of them.
     """
 
     healing_time = 60.0
-    needed_format = FORMAT_13
+    fault_seconds = 3.0
     guarding = 0.25  # the share of the orders that call `refuse_cancel`
     cancelling = 0.4  # likewise, that get a cancel although they could end without one
 
@@ -58,14 +72,30 @@ class RefundWorld(FinishWorld):
         self._has_long_pauses = self.kernel.chance(0.25)
         if self._has_long_pauses:
             self.options[shop] = self.options[shop]._replace(backoff=LONG_BACKOFF)
+        self.shop_versions = self.kernel.random.choice(DEPLOYS)
         self.truth: RefundTruth = RefundTruth(self)
+
+    def new_process(self, node: StateNode, name: str) -> RefundProcess:
+        return RefundProcess(node, name)
+
+    def run(self) -> None:
+        stays = not self._has_long_pauses and self.kernel.chance(0.4)
+        stay = idling.STAY if stays else SHORT_STAY
+        with mock.patch.object(wait_leaving, "STAY", stay), mock.patch.object(idling, "STAY", stay):
+            super().run()
+
+    def _heal(self) -> None:
+        super()._heal()
+        for process in self.processes():
+            if process.version is not Version.PATCHED:
+                self.chaos.replace(process, True)
 
     def _begin(self) -> None:
         super()._begin()
         if self._has_long_pauses:
             self._end_pauses()
 
-    def _command(self, command: CancelMessage | RetryActor) -> None:
+    def _command(self, command: CancelMessage | RetryActor | SkipMessage) -> None:
         if processes := self.processes():
             self.kernel.random.choice(processes).command(command)
 
@@ -80,12 +110,6 @@ class RefundWorld(FinishWorld):
 
     # -- orders -------------------------------------------------------------------------------------------------------------------
 
-    def _client(self) -> None:
-        if self.truth.state.format < self.needed_format:  # a real engine begins that format before its first call, unlike our stand-in
-            self.kernel.after(0.1, self._client)
-        else:
-            super()._client()
-
     def _new_order(self, place: Place, source: str) -> Order:
         kernel = self.kernel
         choice = kernel.random.choice
@@ -96,9 +120,10 @@ class RefundWorld(FinishWorld):
         if kernel.chance(0.25):
             order.refunding = self._errand(order, "refund")
         if limit in (Limit.NONE, Limit.GIVE_UP):
-            self._plan_final_failure(order)
+            self._plan_outage(order)
         else:
-            self._plan_older_failure(order)
+            self._plan_timeout_or_refusal(order)
+        self._add(order, OF_ORDERS + AFTER_THE_END, ())
         if source != "tick" and (_needs_cancel(order) or kernel.chance(self.cancelling)):
             self._plan_cancel(order)
         return order
@@ -107,23 +132,25 @@ class RefundWorld(FinishWorld):
         errand = Errand(self.number(), self.kernel.random.choice(self._stocks), "order", order=order, service=service)
         return self._add(errand, ("start", "end", "end", "hang"), ())
 
-    def _plan_final_failure(self, order: Order) -> None:
+    def _plan_outage(self, order: Order) -> None:
         kernel = self.kernel
         order.seconds = kernel.random.choice((0.01, 0.2, 0.6, 2.0))
         can_end = order.limit is Limit.GIVE_UP or not (order.has_guard or order.source == "tick")
         if can_end and kernel.chance(0.5):
             order.outage = "hangs" if self._is_async and order.shipping is None and kernel.chance(0.4) else "fails"
         if order.limit is Limit.NONE and kernel.chance(0.2):
-            order.reaction = Reaction.NONE
-        self._add(order, OF_ORDERS + AFTER_THE_END, ())
+            order.undoes = False
+        # Unlike `give_up_after`, `attempts` neither interrupts a step nor shortens a pause.
+        can_count = order.shipping is None and order.outage != "hangs" and not self._has_long_pauses
+        if order.limit is Limit.GIVE_UP and can_count and kernel.chance(0.6):
+            order.tries = kernel.random.choice((1, 2, 3))
+            order.seconds = 0.0
 
-    def _plan_older_failure(self, order: Order) -> None:
-        choice = self.kernel.random.choice
-        # After a replaced error, a failed callee stays failed. So an order with one might never end.
-        order.reaction = choice((*[Reaction.UNDO] * 4, Reaction.PASS_ON, Reaction.PASS_ON if order.shipping else Reaction.REPLACE))
-        order.seconds = choice((0.003, 0.01, 0.05, 0.3)) if order.reaction is Reaction.UNDO else 0.3
-        order.faults["refusal"] = choice((1, 2)) if order.limit is Limit.REFUSAL else 0
-        self._add(order, OF_ORDERS, ())
+    def _plan_timeout_or_refusal(self, order: Order) -> None:
+        order.seconds = self.kernel.random.choice((0.003, 0.01, 0.05, 0.3))
+        order.faults["refusal"] = self.kernel.random.choice((1, 2)) if order.limit is Limit.REFUSAL else 0
+        if order.limit is not Limit.REFUSAL and self.kernel.chance(0.3):  # The timeout then ends a wait that is being retried.
+            order.outage = "fails"
 
     def _plan_cancel(self, order: Order) -> None:
         self.kernel.after(self.kernel.between(0.0, self.kernel.random.choice((0.02, 0.2, 1.0, 3.0))), partial(self._cancel, order))

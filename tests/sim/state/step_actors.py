@@ -16,8 +16,8 @@ from coterie.actors.messages import Publish
 from coterie.durable.actor import AsyncClusterActor, ClusterActor
 from coterie.durable.turns.turn import CallPhase
 from tests.sim.state import blocking
-from tests.sim.state.actor_hosts import PlannedError
-from tests.sim.state.step_rules import Attempt, Leg, Payment
+from tests.sim.state.actor_hosts import PlannedError, Refused
+from tests.sim.state.step_rules import REFUSAL, Attempt, Leg, Payment
 
 T = TypeVar("T")
 
@@ -53,6 +53,7 @@ class _Payer:
 
     def __init__(self, process: Any, name: str) -> None:
         super().__init__()
+        self._process = process
         self._world = process.world
         self._truth = process.world.truth
         self._kernel = process.kernel
@@ -62,13 +63,17 @@ class _Payer:
     def _place(self) -> tuple[str, str]:
         return self._name, getattr(self, "key", "")
 
+    @property
+    def _owes_waits(self) -> bool:
+        return self.node._keeper._turn._owes_waits
+
     def on_start(self) -> None:
         if not self._place[1]:  # a key may not
             self._change_timer(0.8)  # only a start can come between two attempts at the timer's message
 
     def _change_timer(self, probability: float) -> None:
         world = self._world
-        if world.is_upgrading or not self._kernel.chance(probability):
+        if not self._kernel.chance(probability):
             return
         self._truth.timer_changed(self._place)
         if world.healing or self._kernel.chance(0.3):
@@ -89,8 +94,8 @@ class _Payer:
                 await self._run_legs(attempt, legs)
             await self._sleep(self._world.duration() / 2)
             self._perhaps_fail(message)
-        except (PlannedError, HandlerFailed):
-            self._truth.attempt_failed(attempt)
+        except (PlannedError, HandlerFailed) as error:
+            self._truth.attempt_failed(attempt, error)
             raise
         except Exception as error:
             if attempt.turn.call is not CallPhase.ABANDONED:  # such a call has no effect, however it ends
@@ -104,10 +109,10 @@ class _Payer:
         return attempt.number
 
     def _perhaps_fail(self, payment: Payment, stage: int | None = None) -> None:
-        # In format 10, a dead letter keeps no outcomes.
-        if payment.failures and stage in (None, payment.fails_before) and not self._world.is_upgrading:
+        # A deliberate error before the end of the stored path would count as a change of the code.
+        if payment.failures and stage in (None, payment.fails_before) and not (payment.refuses and self._owes_waits):
             self._truth.failed(payment)
-            raise PlannedError
+            raise Refused(REFUSAL) if payment.refuses else PlannedError
 
     async def _run_leg(self, attempt: Attempt, leg: Leg, finished: list[Payment]) -> None:
         """Make payments in turn. Each later one says how many have finished before it."""
@@ -200,10 +205,7 @@ class BlockingPayer(_Payer, ClusterActor[Ledger]):
         return result_of(self._handle(order.value, key))
 
     async def _run_legs(self, attempt: Attempt, legs: list[Leg]) -> None:
-        payees = [each.payee for leg in legs for payment in leg for each in (payment, payment.refund) if each and each.payee]
-        # A new ask before a stored one of the same callee would look like a change of its arguments.
-        is_harmless = len(set(payees)) == len(payees)
-        for leg in legs[::-1] if self._is_new and is_harmless else legs:
+        for leg in legs:
             await self._run_leg(attempt, leg, [])
 
     async def _sleep(self, seconds: float) -> None:

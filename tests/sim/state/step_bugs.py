@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from copy import copy
 from typing import Any
 
 import msgspec
@@ -10,9 +11,13 @@ import msgspec
 from coterie.durable.call import node
 from coterie.durable.running.instance import Instance
 from coterie.durable.running.performer import Performer
-from coterie.durable.turns import turn
-from coterie.durable.turns.replay import Replay
+from coterie.durable.turns import first_message
+from coterie.durable.turns.asks import RUN
+from coterie.durable.turns.cursor import Cursor
+from coterie.durable.turns.tracked_wait import TrackedPhase
 from coterie.durable.turns.turn import Turn, TurnPhase
+from coterie.durable.turns.wait_names import WaitNames
+from coterie.durable.turns.waits import Waits
 from coterie.state.durable import journals, requeues
 from coterie.state.durable.journal_entries import Journal
 from coterie.state.durable.journals import Journals
@@ -21,14 +26,15 @@ from coterie.state.durable.timers import Timers
 from tests.sim.state.bugs import Patch
 
 
-def _changed_reads(change: Callable[[Any], Any]) -> Patch:
-    original = journals._recorded
-    return journals, "_recorded", lambda *args: change(original(*args))
-
-
 def step_ignores_its_result() -> Patch:
     """A repeat runs a step whose result is stored."""
-    return _changed_reads(lambda recorded: recorded if recorded.callee else recorded._replace(size=0, order=0))
+    original = journals._recorded
+
+    def recorded(*args: Any) -> Any:
+        entry = original(*args)
+        return entry if entry.callee else entry._replace(size=0, order=0)
+
+    return journals, "_recorded", recorded
 
 
 def stop_cuts_a_step_off() -> Patch:
@@ -42,7 +48,7 @@ def thread_ignores_its_journal() -> Patch:
 
     def new_waits(self: Turn, message: Any, blocks: bool) -> Any:
         if blocks:
-            self._replay = None
+            self._cursor = None
         return original(self, message, blocks)
 
     return Turn, "_new_waits", new_waits
@@ -56,7 +62,14 @@ def callee_runs_again_as_a_new_message() -> Patch:
 
 def repeat_asks_anew() -> Patch:
     """A repeat recognizes none of its stored asks."""
-    return Replay, "_index", lambda self, kind: self._expected.setdefault(kind, set())
+    original = WaitNames._of_ask
+
+    def of_ask(self: WaitNames, wait: Any) -> bytes:
+        self._meanings = {}
+        wait.meaning = wait.meaning[::-1] if self._entries else wait.meaning
+        return original(self, wait)
+
+    return WaitNames, "_of_ask", of_ask
 
 
 def letter_loses_its_outcomes() -> Patch:
@@ -86,7 +99,13 @@ def replaced_timer_drops_its_call() -> Patch:
 
 def outcomes_come_in_any_order() -> Patch:
     """The legs of a `gather` continue in another order when their message runs again."""
-    return _changed_reads(lambda recorded: recorded._replace(order=0))
+    original = Cursor.note_asked
+
+    def note_asked(self: Cursor, wait: bytes) -> None:
+        original(self, wait)
+        self._pending.discard(self._ends.get(wait))
+
+    return Cursor, "note_asked", note_asked
 
 
 def deploy_changes_an_ask() -> Patch:
@@ -143,18 +162,37 @@ def letter_of_any_timer_is_outdated() -> Patch:
     return Timers, "renewed", lambda self, key, tick: None
 
 
-def endless_retry_keeps_the_error() -> Patch:
-    """Each endless retry gets the first error of a callee that has recovered."""
+def retry_begins_no_round() -> Patch:
+    """Each retry gets the first error of a callee that has recovered."""
     original = Journals.take_notes
     return Journals, "take_notes", lambda self, party, notes: original(self, party, msgspec.structs.replace(notes, retried=[]))
 
 
-def old_confirmation_counts_as_fresh() -> Patch:
-    """A process that was paused begins a step, because it has just read a confirmation.
+def half_done_message_uses_up_its_attempts() -> Patch:
+    """With `strict=False`, a message becomes a letter although it has begun work."""
+    original = first_message.verdict_for
+    return (
+        first_message,
+        "verdict_for",
+        lambda failed, *rest: original(failed._replace(has_begun=failed.has_begun and failed.is_ask), *rest),
+    )
+
+
+def step_runs_before_its_commit() -> Patch:
+    """A process that was paused runs a step, although the cluster has not stored its beginning.
 
     Random pauses rarely hit that moment, so it has a test of its own.
     """
-    return turn, "FRESH_AFTER_SENDING", float("inf")
+    original = Waits._try
+
+    def try_at_once(self: Waits, wait: Any) -> None:
+        original(self, wait)
+        if wait.phase is TrackedPhase.STARTING:
+            self._turn.batch().begun[-1] = copy(wait.request)
+            self._move(wait, TrackedPhase.RUNNING)
+            self._due[wait] = RUN
+
+    return Waits, "_try", try_at_once
 
 
 # {bug: the rule that it breaks}
@@ -163,7 +201,7 @@ BROKEN: dict[Callable[[], Patch], str] = {
     stop_cuts_a_step_off: "step",
     thread_ignores_its_journal: "step",
     callee_runs_again_as_a_new_message: "key",
-    repeat_asks_anew: "once",
+    repeat_asks_anew: "repeat",
     letter_loses_its_outcomes: "step",
     error_outlasts_the_requeue: "requeue",
     refunded_ask_runs_again: "repeat",
@@ -177,6 +215,7 @@ BROKEN: dict[Callable[[], Patch], str] = {
     copy_is_requeued_again: "alert",
     letter_outlives_its_timer: "timer",
     letter_of_any_timer_is_outdated: "timer",
-    endless_retry_keeps_the_error: "requeue",
+    retry_begins_no_round: "liveness",
+    half_done_message_uses_up_its_attempts: "place",
 }
-STEP_BUGS = {bug.__name__: bug for bug in (*BROKEN, old_confirmation_counts_as_fresh)}
+STEP_BUGS = {bug.__name__: bug for bug in (*BROKEN, step_runs_before_its_commit)}

@@ -8,10 +8,6 @@ from tests.sim.state.event_loop import Loop
 
 
 class StepHost(AskHost):
-    @property
-    def has_format_11(self) -> bool:
-        return not self._world.is_upgrading
-
     def _definition(self) -> ActorClass:
         return ActorClass(self._world.classes[self._name][self._process.is_new], (self._process, self._name), options=self._world.options)
 
@@ -25,7 +21,6 @@ class StepProcess(AskProcess):
     """A process that has one version of all classes."""
 
     def _add_hosts(self) -> None:
-        self.is_new &= self.world.deploys
         self.loop = Loop(self.socket)
         self._mailer.expected += self.world.classes
         for name in self.world.classes:

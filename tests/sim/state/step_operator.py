@@ -11,8 +11,8 @@ from typing import Any
 
 from coterie.proto.dead_letter import LETTER_ID
 from coterie.state.commands import Command
-from coterie.state.durable.commands import Message, key_in
 from coterie.state.durable.letters import Fate, place_of
+from coterie.state.durable.messages import Message, key_in
 from coterie.state.durable.repairs import ChangeLetters, NumberLetters, PauseActor, RequeueLetter, RetryActor, SkipMessage
 from tests.sim.state.step_rules import Payment
 
@@ -33,7 +33,7 @@ class Operator:
         self.pending = 0
 
     def _send(self, command: Command) -> None:
-        if (processes := self._world.processes()) and not self._world.is_upgrading:
+        if processes := self._world.processes():
             self._kernel.random.choice(processes).command(command)
 
     # -- letters ------------------------------------------------------------------------------------------------------------------

@@ -12,15 +12,17 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
+from coterie.actors.errors import HandlerFailed
 from coterie.durable.turns.turn import CallPhase, Turn, TurnPhase
 from coterie.proto.command import STATE_TOPIC, decode_command
 from coterie.proto.dead_letter import PREFIX
 from coterie.proto.raft_messages import COMMAND, LogEntry
 from coterie.proto.record_batch import ORDER_HEADER, decode_timed
-from coterie.state.commands import decode
+from coterie.state.codec import decode
 from coterie.state.durable.asks import Party
-from coterie.state.durable.commands import SKIPPED, Checkpoint, Identity, KeyCommit, KeyCommits, Message
+from coterie.state.durable.commands import Checkpoint, KeyCommit, KeyCommits
 from coterie.state.durable.letters import Fate
+from coterie.state.durable.messages import SKIPPED, Identity, Message
 from coterie.state.durable.repairs import PauseActor, SkipMessage
 from coterie.state.state import SharedState
 from tests.sim.state.actor_rules import RULES, position
@@ -29,7 +31,8 @@ from tests.sim.state.key_rules import Place, mailbox_of
 from tests.sim.state.node import records_of
 from tests.sim.state.truth import Truth
 
-FUTILE = 6  # dead letters or endless retries of a message in a row, although nothing has failed anew
+REFUSAL = "refused on purpose"  # Each deliberate error of the application has this text.
+FUTILE = 6  # dead letters of a message in a row, although nothing has failed anew
 LONG_LOST = 1.2  # seconds after the first attempt of a later turn, from which on a call may reach no further step's function
 
 
@@ -46,21 +49,27 @@ class Payment:
     refund: Payment | None = None  # follows its error
     failures: int = 0  # that are still to come
     fails_before: int = 0  # a stage of its plan, or else at its end
+    refuses: bool = False  # Whether those failures are deliberate errors.
     plan: list[list[Leg]] | None = None  # the legs of one stage run at once
     children: list[Payment] = field(default_factory=list)
 
     key: str = ""  # for idempotency, as its payee first saw it
     effect: Attempt | None = None  # the stored attempt at a message, or the one whose step has a stored result
     runs: list[Attempt] = field(default_factory=list)  # of a step, only those that have not failed
-    is_final: bool = False  # its caller has begun another payment after its error
+    is_final: bool = False  # Its error stays, since it came after the callee's own work, or work of the caller has followed it.
     is_confirmed: bool = False  # to the sender of a root
     has_begun: bool = False  # some attempt has begun a payment
-    requeues: int = 0  # and endless retries
+    requeues: int = 0
     futile: int = 0
 
     @property
     def root(self) -> Payment:
         return self if self.parent is None else self.parent.root
+
+    @property
+    def has_worked(self) -> bool:
+        """Whether one of its payments has reached a callee or the bank."""
+        return any(each.key for each in self.children)
 
     def __repr__(self) -> str:
         return f"<{self.value} to {self.payee or 'the bank'} from {self.source or self.parent.value}>"
@@ -126,7 +135,9 @@ class StepTruth(Truth):
             root = self.payments[int(data)]
             reason = headers[PREFIX + "reason"]
             self._kernel.seen["skipped messages" if reason == SKIPPED else "dead letters"] += 1
-            self._kernel.require(not (self._world.is_endless and "PlannedError" in reason), f"wait: {root} steps aside for {reason!r}")
+            if "PlannedError" in reason:
+                self._kernel.seen["letters after unexpected errors"] += 1
+                self._kernel.require(not (self._world.options.strict or root.has_worked), f"place: {root} steps aside for {reason!r}")
             self._count_futile(root)
             self._world.operator.take(root, records[-1])
         elif topic != "news":
@@ -140,12 +151,10 @@ class StepTruth(Truth):
     def _apply(self, record: bytes, new: bool) -> None:
         actors = self.state.actors
         encoded = decode_command(record)
-        command = decode(encoded.op, encoded.data, self.state.format)
+        command = decode(encoded.op, encoded.data)
         grants = actors.keyed[command.actor].grants if isinstance(command, KeyCommits) else {}
         before = [(grant, grant.commit) for grant in grants.values()]
-        was_upgrading = self._world.is_upgrading
         super()._apply(record, new)
-        self._kernel.seen["upgrades with open asks"] += was_upgrading and not self._world.is_upgrading and bool(actors.asks.open)
         if isinstance(command, Checkpoint) and actors[command.actor].revision == self.commands:
             self._stored((command.actor, ""), command)
         elif isinstance(command, KeyCommits):
@@ -166,13 +175,11 @@ class StepTruth(Truth):
 
     def _stored(self, place: Place, commit: Checkpoint | KeyCommit) -> None:
         kernel = self._kernel
-        kernel.seen["steps begun at once"] += len(commit.notes.started) if commit.notes else 0
         for step, result in commit.notes.results if commit.notes else ():
             attempt = self._attempts[int(result.data)]
             self._take_effect(next(each for each in attempt.message.children if each.name == step.name), attempt)
-        if commit.notes and commit.notes.unused:
-            has_failed = any(reply.kind == "error" for reply in commit.replies.values())
-            kernel.require(has_failed, f"repeat: in {place}, {commit.notes.unused}")
+        kernel.require(not (commit.notes and commit.notes.unused), f"repeat: {place} reports {commit.notes}")
+        kernel.require("PathChanged" not in commit.error, f"repeat: {place} fails with {commit.error}")
         if commit.state is None:
             return
         ledger = json.loads(commit.state)
@@ -226,15 +233,16 @@ class StepTruth(Truth):
             self._check_key(message, key)
             if arrivals and attempt.stored.seq not in arrivals:
                 self._kernel.seen["callees run again" if message.parent.source else "callees of callees run again"] += 1
-                if len(arrivals) > message.root.requeues:
-                    self.report(f"once: {message} arrives again without a requeue")
+                if message.effect is not None:
+                    self.report(f"once: {message} arrives again after its success")
         return attempt
 
-    def attempt_failed(self, attempt: Attempt) -> None:
-        if self._world.is_endless and attempt.message.source:
-            self._kernel.seen["endless retries"] += 1
-            attempt.message.requeues += 1
-            self._count_futile(attempt.message)
+    def attempt_failed(self, attempt: Attempt, error: Exception) -> None:
+        message = attempt.message
+        if isinstance(error, HandlerFailed):
+            message.is_final |= message.has_begun
+        else:
+            self._kernel.seen["retries in place"] += message.has_worked
 
     def _check_key(self, payment: Payment, key: str) -> None:
         payment.key = payment.key or key
@@ -255,14 +263,16 @@ class StepTruth(Truth):
     def got_result(self, attempt: Attempt, payment: Payment, result: int) -> None:
         self._kernel.note("app", "has paid", (attempt.number, payment))
         attempt.paid.add(payment)
-        if payment.effect is not self._attempts[result]:
+        # A method gets the result of its own step before that is stored.
+        is_own_step = payment.payee is None and result == attempt.number
+        if payment.effect is not self._attempts[result] and not is_own_step:
             self.report(f"reply: {payment} returns {result}, which is not stored")
 
     def got_error(self, attempt: Attempt, payment: Payment, error: Exception) -> None:
         self._kernel.note("app", "has error", (attempt.number, payment))
         attempt.errors.append(payment)
         self._kernel.seen["skipped asks"] += SKIPPED in str(error)
-        if not any(cause in str(error) for cause in ("PlannedError", "lost its turn", SKIPPED)):
+        if not any(cause in str(error) for cause in (REFUSAL, SKIPPED)):
             self.report(f"reply: {payment} gets {error!r}")
 
     def failed(self, payment: Payment) -> None:
@@ -298,9 +308,8 @@ class StepTruth(Truth):
             self._kernel.seen["timers replaced during their call"] += not latest.message.effect and bool(latest.paid)
 
     def alerted(self, text: str, key: str) -> None:
-        """Check an error that a turn logs. `_stored` checks those about unused outcomes."""
-        if "has ended without the outcome" not in text:
-            self.report(f"alert: an actor {text}")
+        """Check an error that a turn logs."""
+        self.report(f"alert: an actor {text}")
 
     def answered(self, process: str, place: Place, value: int, asks: bool, answer: Any) -> None:
         self.payments[value].is_confirmed = answer.error is None

@@ -4,25 +4,22 @@ An actor asks only those that follow it in `places`, so there are no circles. Ea
 
 It has the runners and the faults of `asks`, and adds blocking actors, whose real threads run one at a time. Messages come from callers,
 topics and timers. Calls use `gather` and `asyncio.TaskGroup`, refund after errors, and take idempotency keys from `uuid` and from
-generated defaults. Callees and steps fail for a while.
+generated defaults. Callees and steps fail for a while, and calls also raise deliberate errors.
 
 An operator requeues each dead letter with the real commands, also twice, late, or after dismissing it. It also skips, pauses and retries.
-Every third seed has `retries=math.inf`. Two versions of the classes differ in keywords, defaults and the order of their asks. Every fifth
-seed instead upgrades from format 10.
+Two of three seeds have `strict=False`. Two versions of the classes differ in keywords, defaults and the order of their branches.
 
 `step_rules` checks that no stored effect repeats, each payment is booked, and no outcome outlives its message. A step that has not failed
 may run again only after a lost turn. The letter of a replaced timer may run only if it had begun. `step_bugs.py` has the deliberate bugs.
 
-Processes of 0.7.0, timeouts, periodic timers and `--afresh` are not covered. `make sim` runs this world for every seventh seed.
+Timeouts, periodic timers and `--afresh` are not covered. `make sim` runs this world for every seventh seed.
 """
 
 from __future__ import annotations
 
-import math
 from collections.abc import Collection
 
 from coterie.durable.definition import CallOptions, _state_codec
-from coterie.proto.formats import FORMAT_11
 from tests.sim.state.actor_rules import RULES
 from tests.sim.state.actor_world import CLUSTER_FAULTS, NODE_FAULTS, PROCESS_FAULTS
 from tests.sim.state.ask_world import AskWorld
@@ -44,8 +41,6 @@ class StepWorld(AskWorld):
 
     Attributes:
         classes: The old and the new version of each.
-        deploys: Whether both versions run. Otherwise the cluster begins in format 10, whose asks no deploy may change.
-        is_endless: Whether the classes have `retries=math.inf`.
     """
 
     healing_time = 120.0
@@ -64,20 +59,12 @@ class StepWorld(AskWorld):
         self.publishing = random.choice((0.0, 0.2))
         self.upgraded = 0.5
         self._rolls_back = False
-        self.deploys = seed % 5 != 4
-        if not self.deploys:
-            self.older = {"old": 10}
-        self.is_endless = seed % 3 == 0
         # The longer pause outlasts the run, unless the operator ends it.
-        self.options = CallOptions(math.inf, random.choice((0.1, 600.0))) if self.is_endless else CallOptions()
+        self.options = CallOptions(backoff=random.choice((0.1, 600.0))) if seed % 3 == 0 else CallOptions(strict=False)
         self.operator = Operator(self)
         self.truth: StepTruth = StepTruth(self)
         possible = (*NODE_FAULTS, *PROCESS_FAULTS, *(CLUSTER_FAULTS if nodes > 1 else ()))
         self.chaos.use(faults or ("kill", "deploy", *random.sample(possible, random.choice((1, 3, 6)))))
-
-    @property
-    def is_upgrading(self) -> bool:
-        return not self.deploys and self.truth.state.format < FORMAT_11
 
     def run(self) -> None:
         with blocking():
@@ -86,16 +73,6 @@ class StepWorld(AskWorld):
     def _begin(self) -> None:
         super()._begin()
         self.operator.watch()
-        if self.older:
-            self.kernel.after(self.kernel.between(0.0, 2.0), self._upgrade)
-
-    def _upgrade(self) -> None:
-        if not (self.truth.state.actors.asks.open or self.healing):
-            self.kernel.after(0.01, self._upgrade)
-            return
-        self.older = {}
-        for node in self.nodes.values():
-            node.step()
 
     def new_process(self, node: StateNode, name: str) -> StepProcess:
         return StepProcess(node, name)
@@ -111,25 +88,26 @@ class StepWorld(AskWorld):
         if source == "timer" and self.kernel.chance(0.4):  # its letter will have no outcomes
             root.failures = RULES.attempts
             root.fails_before = 0
+            root.refuses = self.options.strict
         return root
 
     def _add(self, payment: Payment) -> Payment:
         if self.kernel.chance(self.failing):
             payment.failures = self.kernel.random.choice((1, 1, 2, 3))
             payment.fails_before = self.kernel.random.randrange(4)
+            payment.refuses = payment.payee is not None and self.kernel.chance(0.6)
         self.truth.payments[payment.value] = payment
         return payment
 
     def plan_of(self, message: Payment) -> list[list[Leg]]:
         if message.plan is None:
             stages = self.kernel.random.choice((1, 1, 2) if message.source else (0, 0, 1))
-            can_pay = not self.is_upgrading or self._payees_of(message)
-            message.plan = [self._stage(message) for _ in range(stages if can_pay else 0)]
+            message.plan = [self._stage(message) for _ in range(stages)]
         return message.plan
 
     def _stage(self, message: Payment) -> list[Leg]:
         choice = self.kernel.random.choice
-        legs = 1 if self.is_upgrading else choice((1, 1, 2, 3) if message.source else (1, 1, 2))  # format 10 keeps no order
+        legs = choice((1, 1, 2, 3) if message.source else (1, 1, 2))
         return [[self._payment(message) for _ in range(choice((1, 2)))] for _ in range(legs)]
 
     def _payees_of(self, message: Payment) -> list[Place]:
@@ -138,7 +116,7 @@ class StepWorld(AskWorld):
     def _payment(self, message: Payment) -> Payment:
         kernel = self.kernel
         payees = self._payees_of(message)
-        payee = kernel.random.choice(payees) if payees and (self.is_upgrading or kernel.chance(0.65)) else None
+        payee = kernel.random.choice(payees) if payees and kernel.chance(0.65) else None
         payment = self._add(Payment(self.number(), payee, parent=message, name=f"pay {len(message.children)}", has_id=kernel.chance(0.2)))
         message.children.append(payment)
         if payee is not None and kernel.chance(0.3):

@@ -66,10 +66,8 @@ class TaskOrder:
             self._check_turn(task, _is_spaced(task) or _is_awaited(table, task))
             if 0 < (limit := table.queues[task.name].limit) < running[task.name]:
                 kernel.fail(f"task limit: {list(table.running)} run, with limit={limit} for {task.name}")
-            if state.format >= 7 and _is_spaced(task):
+            if _is_spaced(task):
                 self._begin_head_start(table, task)
-        if state.format < 7 and any(map(_is_spaced, table.records.values())):  # the earlier rules keep processes empty
-            return
         for task in self._next(table, records):
             if not 0 < table.queues[task.name].limit <= running[task.name]:
                 self._check_waiting(table, task, started)

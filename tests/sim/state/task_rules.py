@@ -61,7 +61,7 @@ class Ended(NamedTuple):
 
 
 class FiveRules:
-    """Sees each attempt of format 7 begin and end."""
+    """Sees each attempt begin and end."""
 
     def __init__(self, world: Any) -> None:
         self._world = world
@@ -83,10 +83,6 @@ class FiveRules:
         if not isinstance(ended.command, EndAttempt) and not charged:
             self._check_runs_again(ended)
         self._check_one_ending(ended, charged)
-
-    def earlier_attempt_ended(self, task_id: str) -> None:
-        """Note an attempt of an earlier format. Its process recorded no start, so nobody knows whether it has called the function."""
-        self._may_have_begun.add(task_id)
 
     def began(self, function: Function, first: bool) -> None:
         """Check the call of a function. `first`: no attempt of its task has called it."""
@@ -264,7 +260,7 @@ def _excludes(one: TaskRecord, other: TaskRecord) -> bool:
 def _had_a_slot(function: Function, revision: int) -> bool:
     """Return whether the cluster had to count a function's slot as taken, when it assigned a task at this revision.
 
-    Earlier formats give a waiter's slot to any task. The slot of an abandoned attempt seems free until its process says otherwise.
+    The slot of an abandoned attempt seems free until its process says otherwise.
     """
     seemed_free = not function.strict or (function.released is not None and function.withheld_from > revision)
     return function.execution.token <= revision and not (function.waits and seemed_free)

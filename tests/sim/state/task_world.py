@@ -1,11 +1,11 @@
 """The `tasks` world: the `state` world with tasks that misbehave, and workers that differ.
 
-Each run draws some features of `workload`, and may begin in format 5, 6 or 7. Some of its processes are clients.
+Each run draws some features of `workload`. Some of its processes are clients.
 Periods of minutes are shortened to seconds, so that a run reaches their ends.
 
 It runs the real runner and the real rules for tasks, in a third of the seeds with a single worker. Tasks kill, hang or freeze their
 process, or wait for each other. Workers have two versions with different options, their clocks step, and disks fill during a stop. It
-also covers queues, priorities, expiry, reserved tasks, and upgrades from formats 5 and 6.
+also covers queues, priorities, expiry and reserved tasks.
 
 It knows which functions were really called, and what their hooks saw. After every command and every call, it checks the five rules
 (`task_rules`), the promises in `tasks`, and that no slot idles while a task waits. `task_bugs.py` has deliberate bugs for each.
@@ -16,11 +16,9 @@ Functions, threads and child processes are models. Nine of ten seeds have only o
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from contextlib import ExitStack
 from unittest import mock
 
-from coterie.state.limits import BEFORE_FORMAT_8, SetLimits
-from coterie.state.tasks import base
+from coterie.state.limits import SetLimits
 from coterie.state.tasks.commands import SetTaskPolicy
 from coterie.taskqueue.tasks import slots
 from tests.sim.state.clients import ClientWorld
@@ -35,14 +33,10 @@ WORKER_FAULTS = ("kill", "pause_process", "stop_worker", "stop_worker", "stop_wi
 CONDITIONS = {  # with their probabilities
     "one worker": 0.35,
     "clients": 0.3,
-    "format 5": 0.1,
-    "format 6": 0.1,
-    "format 7": 0.25,
     "small budgets": 0.25,
     "jobs": 0.3,
     "lasting fault": 0.2,
 }
-OLD = "old"  # a member of an earlier version
 SMALL_BUDGET = 2000  # bytes of results, and of failed tasks: four of each
 PROMPTLY = 1.5  # seconds in which a healthy cluster runs a few tiny tasks
 
@@ -96,12 +90,6 @@ class TaskWorld(ClientWorld):
             self.kernel.random.choice((0.0, 0.0, 0.1)),
         )
         self.workload = Workload(self, focus)
-        if "format 5" in focus and "step_clock" not in focus:  # it trusts the clocks
-            self.older = {OLD: 5}
-        elif "format 6" in focus:
-            self.older = {OLD: 6}
-        elif "format 7" in focus:
-            self.older = {OLD: 7}
         self._stores = False
         self.limits = SetLimits(ended_bytes=SMALL_BUDGET) if "small budgets" in focus else SetLimits()
         self.chaos = TaskFaults(self, [each for each in focus if each in NODE_FAULTS + WORKER_FAULTS])
@@ -116,19 +104,8 @@ class TaskWorld(ClientWorld):
         ]
 
     def run(self) -> None:
-        with ExitStack() as stack:
-            budget = (
-                [(base, "BEFORE_FORMAT_8", BEFORE_FORMAT_8._replace(ended_bytes=SMALL_BUDGET))] if "small budgets" in self._focus else []
-            )
-            for target, name, value in ((slots, "SAMPLE", 3), *budget):
-                stack.enter_context(mock.patch.object(target, name, value))
-            self.truth.state.tasks.limits = base.BEFORE_FORMAT_8  # it is older than the patch
+        with mock.patch.object(slots, "SAMPLE", 3):
             super().run()
-
-    def _begin(self) -> None:
-        super()._begin()
-        if self.older:
-            self.kernel.after(self.kernel.between(0.5, 4.0), self._upgrade)
 
     def _workers(self) -> list[Process]:
         return [each for each in self.processes() if each.worker is not None and each.worker.runs_tasks]
@@ -143,16 +120,6 @@ class TaskWorld(ClientWorld):
             for process in self._workers():  # complete the deploy
                 if (process.worker.version + 1, len(process.worker.options)) != (len(self.workload.versions), len(self.workload.names)):
                     self.chaos.stop(process)
-
-    def _upgrade(self) -> None:
-        form = self.older[OLD]
-        self.kernel.seen[f"upgrades from format {form}"] += 1
-        self.older = {}
-        if form < 7 and "format 7" in self._focus:
-            self.older = {OLD: 7}
-            self.kernel.after(self.kernel.between(0.5, 2.0), self._upgrade)
-        for node in self.nodes.values():
-            node.step()
 
     def _lasting_faults(self) -> tuple[Callable[[], None], ...]:
         return self._stop_below_reserve, self._slow_task, self._slow_task

@@ -38,8 +38,6 @@ _decode = lru_cache(maxsize=1024)(TASKS.decode)
 def _records_of(state: SharedState) -> dict[str, TaskRecord]:
     """Return `dict(state.tasks.records)` of a state without commits, but decode only new rows."""
     tasks = state.tasks
-    if state.format < 7:
-        return dict(tasks.records)
     tables = (table for queue in tasks.queues.values() for table in queue.lists())
     return {task.id: task for table in tables for task in map(_decode, table._rows.values())} | tasks.spaced | tasks.running
 
@@ -67,11 +65,11 @@ class TaskChecks:
         self._assigned: dict[str, float] = {}  # when the latest attempt of each task was committed
         self._ended: dict[str, float] = {}
         self._never_called: set[str] = set()  # as `cancel()` has promised
-        self._rules_from = 0  # the first token under the rules of format 7
 
-    def _strict(self, token: int) -> bool:
-        """Return whether an attempt has all promises. A restore repeats calls, and earlier formats have other rules."""
-        return not self._epoch and 0 < self._rules_from <= token
+    @property
+    def _is_strict(self) -> bool:
+        """Whether the attempts have all promises. A restore repeats calls."""
+        return not self._epoch
 
     def end_of(self, task_id: str) -> LightFuture:
         return self._ends[task_id]
@@ -83,8 +81,6 @@ class TaskChecks:
 
     def applied(self, state: SharedState, command: Any, result: object) -> list[TaskRecord]:
         """Check the effects of one command. Returns the tasks that it has started."""
-        if state.format >= 7 and not self._rules_from:
-            self._rules_from = state.revision + 1
         self._note_command(state, command, result)
         if not state.tasks.used:
             return []
@@ -106,7 +102,7 @@ class TaskChecks:
                 self._assigned[task.id] = self._kernel.now
         for task in ended.values():
             self._task_ended(task, earlier.get(task.id), command)
-        if self._strict(state.revision):
+        if self._is_strict:
             self._check_kept(state, earlier | ended)
             self._check_options(state)
         self._keeps = {name: queue.keep for name, queue in state.tasks.queues.items()}
@@ -147,11 +143,9 @@ class TaskChecks:
             if hands_over(command, function):
                 self._check_handed_over(function)
         self._kernel.seen["reserved tasks handed back"] += before.run.reserved and function is None
-        if self._strict(before.run.token):
+        if self._is_strict:
             process = self._world.all_processes[before.run.process]
             self._rules.attempt_ended(Ended(before, task, command, process, function, self._assigned[task.id]))
-        elif task.attempt >= before.attempt:  # otherwise the process has handed it back uncalled
-            self._rules.earlier_attempt_ended(task.id)
 
     def _check_handed_over(self, function: Function) -> None:
         """Check that a stopping process gives up a running function only when it is about to end."""
@@ -179,7 +173,7 @@ class TaskChecks:
             kernel.require("succeeded" in decided, f"{promise}: {task.id} has succeeded, but its function has not done its work")
         elif task.state == "failed":
             if not self.calls(task.id) and workload.plans[task.id].version and isinstance(command, EndAttempt) and command.ending != "hung":
-                kernel.require(not self._strict(token), f"deploy: {task.id} has failed in an older worker")
+                kernel.require(not self._is_strict, f"deploy: {task.id} has failed in an older worker")
             retries = min(version[task.name].retries for version in workload.versions)
             has_reason = "rejected" in decided or task.failures > retries or task.deaths >= task_format.POLICY.deaths
             kernel.require(has_reason, f"task lost: {task.id} has failed with retries left")
@@ -205,7 +199,7 @@ class TaskChecks:
     def _check_options(self, state: SharedState) -> None:
         for name, queue in state.tasks.queues.items():
             living = [each for each in queue.workers.values() if each.slots >= 0]
-            if living and all(each.function for each in living):  # otherwise some have registered in format 5
+            if living:
                 options = [self._world.all_processes[each.process].worker.options[name] for each in living]
                 if (queue.limit, queue.retries, queue.keep) not in [(each.limit, each.retries, each.keep * 1000) for each in options]:
                     self._kernel.fail(f"deploy: {name} has limit={queue.limit} and retries={queue.retries}, unlike all of {options}")
@@ -220,7 +214,7 @@ class TaskChecks:
         kernel.require(task.id not in self._never_called, f"answer: {function} is called, although cancel() has returned True")
         kernel.seen["reserved tasks called"] += task.run.reserved
         kernel.seen["head starts"] += bool(task.run.head_start)
-        function.strict = self._strict(execution.token)
+        function.strict = self._is_strict
         self._rules.check_slots(function)
         if function.strict:
             self._rules.began(function, first=not self._calls[task.id])
@@ -247,7 +241,7 @@ class TaskChecks:
 
     def unfinished(self, state: SharedState) -> str:
         """Return what must still happen, or ""."""
-        if self._strict(state.revision):
+        if self._is_strict:
             self._check_lasting(state)
         if waiting := {task.id: task.state for task in self._records.values() if task.state not in ENDED}:
             return f"tasks have not ended: {waiting}"

@@ -15,8 +15,10 @@ from coterie.actors.commands.sessions import StateSessions
 from coterie.actors.errors import DiskFull, StorageError
 from coterie.actors.runtime import LightFuture, clock
 from coterie.proto.command import decode_command
+from coterie.proto.formats import NEWEST_FORMAT
 from coterie.sdk.holder import Item
-from coterie.state.commands import ACQUIRING, Command, Result, decode, decode_result
+from coterie.state.codec import decode, decode_result
+from coterie.state.commands import ACQUIRING, Command, Result
 from coterie.state.locks import LockGranted
 from coterie.state.maps import KeyChanged
 from coterie.state.messages import StateCommand
@@ -91,7 +93,8 @@ class Truth:
             kernel.seen["commands repeated"] += 1
             return
         holders = {name: state.locks.holder(name) for name in state.locks} if command.op == "break_lock" else {}
-        decoded = decode(command.op, command.data, state.format)
+        # A follower may propose a format too early, and the rules then refuse it. No other command may be ahead of the log's format.
+        decoded = decode(command.op, command.data, NEWEST_FORMAT if command.op.startswith("begin_format") else state.format)
         state.actors.clock.entry, state.actors.clock.time = self.stamps[-1]
         result = decode_result(state.apply(self.commands, command.op, command.data))
         self._written_sums[-1] += state.take_written()

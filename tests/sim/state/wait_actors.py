@@ -13,7 +13,7 @@ from coterie.actors.errors import CallCancelled, DeadlineExceeded
 from coterie.durable.actor import AsyncClusterActor, ClusterActor
 from tests.sim.state import blocking
 from tests.sim.state.actor_hosts import PlannedError
-from tests.sim.state.finish_actors import awaited
+from tests.sim.state.order_actors import awaited
 from tests.sim.state.step_actors import result_of
 from tests.sim.state.wait_rules import Act, Case, Diary, Kind, Stage
 

@@ -7,8 +7,9 @@ from typing import Any
 
 from coterie.durable.turns.asks import NodeWaitStart
 from coterie.state.durable.asks import Party
-from coterie.state.durable.commands import EventKind, NodeWait, Output
+from coterie.state.durable.journal_values import EventKind, NodeWait
 from coterie.state.durable.journals import Journals
+from coterie.state.durable.messages import Output
 from coterie.state.durable.node_waits import NodeWaits, OpenWait
 from coterie.state.durable.signals import Signal, Signals
 from tests.sim.state.bugs import Patch

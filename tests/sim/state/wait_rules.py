@@ -17,7 +17,9 @@ from typing import Any
 from coterie.actors.errors import AlreadyApplied, HandlerFailed
 from coterie.state.commands import Command, Result, Stepped
 from coterie.state.durable.asks import Party
-from coterie.state.durable.commands import TIMED_WAITS, Checkpoint, EventKind, FireTimers, Got, KeyCommit, Message, NodeWait
+from coterie.state.durable.commands import Checkpoint, FireTimers, KeyCommit
+from coterie.state.durable.journal_values import TIMED_WAITS, EventKind, Got, NodeWait
+from coterie.state.durable.messages import Message
 from coterie.state.durable.repairs import SignalMessage, SignalOutcome
 from coterie.state.durable.tombstones import removed_at
 from tests.sim.state.key_rules import Place, mailbox_of

@@ -1,6 +1,6 @@
-"""The `waits` world: strict keys and named actors that sleep and wait for signals.
+"""The `waits` world: keys and named actors that sleep and wait for signals.
 
-It has the runners and the faults of `finish`. Each message follows a plan of sleeps, waits for signals, steps that fail for a while, and
+It has the runners and the faults of `orders`. Each message follows a plan of sleeps, waits for signals, steps that fail for a while, and
 asks to callees that wait too. Coroutines race and gather these. Actors signal and cancel other messages. Two versions of the code run side
 by side, with different times. Signals come early, twice, with values that don't fit, while the call is leaving, around the timeout and late.
 
@@ -14,26 +14,23 @@ Restores, requeues, wrong clocks and the limits of signals are not covered. `mak
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from contextlib import ExitStack
 from functools import partial
-from typing import Any
 from unittest import mock
 
 from coterie.durable.definition import CallOptions
-from coterie.durable.turns import pauses
-from coterie.durable.turns.strict import idling
-from coterie.proto.formats import FORMAT_14
-from coterie.state.durable.commands import ticket_of
+from coterie.durable.turns import idling, pauses
+from coterie.state.durable.messages import ticket_of
 from coterie.state.durable.repairs import CancelMessage, SignalMessage
 from tests.sim.state.actor_world import CLUSTER_FAULTS, NODE_FAULTS, PROCESS_FAULTS
 from tests.sim.state.ask_world import AskWorld
 from tests.sim.state.blocking import blocking
-from tests.sim.state.finish_actors import TIMEOUT
-from tests.sim.state.finish_world import BACKOFF, LONGEST_PAUSE, FinishHost, FinishProcess
 from tests.sim.state.key_rules import Place
 from tests.sim.state.key_world import size_of
 from tests.sim.state.node import StateNode
+from tests.sim.state.order_actors import TIMEOUT
+from tests.sim.state.order_world import BACKOFF, LONGEST_PAUSE, OrderProcess
 from tests.sim.state.wait_actors import AsyncWaiter, BlockingWaiter
 from tests.sim.state.wait_rules import Act, Case, Kind, Stage, WaitTruth
 
@@ -42,19 +39,7 @@ KINDS = (*[Kind.WAIT_FOR] * 4, *[Kind.SLEEP] * 2, *[Kind.ASK] * 2, Kind.STEP, Ki
 REMINDER = 0.5  # A wait without a timeout gets a further signal after at most so many seconds.
 
 
-class WaitHost(FinishHost):
-    def _queue(self) -> None:
-        # A real engine begins the format before its first commit, unlike our stand-in.
-        if self.has_format_14:
-            super()._queue()
-        else:
-            self._thread.after(0.05, self._queue)
-
-
-class WaitProcess(FinishProcess):
-    def _add(self, name: str, host: Callable[[Any, str], Any]) -> None:
-        super()._add(name, WaitHost)
-
+class WaitProcess(OrderProcess):
     def _content(self, message: int | str) -> object:
         return message
 
@@ -64,7 +49,6 @@ class WaitWorld(AskWorld):
 
     fault_seconds = 2.5
     healing_time = 120.0
-    is_upgrading = False
 
     def __init__(self, seed: int, nodes: int = 3, faults: Collection[str] = ()) -> None:
         super().__init__(seed, nodes)
@@ -87,7 +71,7 @@ class WaitWorld(AskWorld):
 
     def _options(self, name: str) -> CallOptions:
         has_limit = self._is_async(name) and self.kernel.chance(0.5)
-        return CallOptions(backoff=BACKOFF, timeout=TIMEOUT if has_limit else None, finish=True, strict=True)
+        return CallOptions(backoff=BACKOFF, timeout=TIMEOUT if has_limit else None)
 
     def run(self) -> None:
         with ExitStack() as stack:
@@ -155,8 +139,7 @@ class WaitWorld(AskWorld):
         if self.healing:
             return
         kernel.after(kernel.between(0.0, 1.0), self._client)
-        state = self.truth.state
-        if not (self.processes() and self.classes.keys() <= state.actors.keys() and state.format >= FORMAT_14):
+        if not (self.processes() and self.classes.keys() <= self.truth.state.actors.keys()):
             return
         case = self._new_case(min(self.target(), self.target(), key=self.places.index), kernel.random.choice((1, 2, 3)))
         self._roots.append(case)

@@ -8,7 +8,7 @@ from coterie.actors.buffer.contract import BufferWrite, KnownMessageId, Replicat
 from coterie.actors.buffer.memory_buffer import MemoryBuffer
 from coterie.actors.buffer.snapshots import check, dump, restore, restore_arriving
 from coterie.actors.buffer.storage import AFTER_ALL, rows_between
-from coterie.actors.disk.lmdb_env import Identity
+from coterie.actors.disk.lmdb_format import Identity
 from coterie.actors.replication.state_machine import recovered
 from coterie.proto.record_batch import encode_batch
 from coterie.proto.roster import RosterRow, encode_document

@@ -4,7 +4,7 @@ import mmap
 import struct
 
 from coterie.actors.buffer.lmdb_buffer import LAYOUT
-from coterie.actors.disk.lmdb_env import READ_ONLY, open_engine
+from coterie.actors.disk.lmdb_opening import READ_ONLY, open_engine
 
 LEAF = 2
 HEADER = 16

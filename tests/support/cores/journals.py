@@ -7,19 +7,9 @@ from coterie.proto.dead_letter import letter_headers
 from coterie.proto.record_batch import CLASS_HEADER, IDENTITY_HEADER, KEY_HEADER
 from coterie.state.commands import Acquire
 from coterie.state.durable.asks import Party
-from coterie.state.durable.commands import (
-    MAILBOX,
-    Ask,
-    Checkpoint,
-    Identity,
-    Mail,
-    Notes,
-    Output,
-    RegisterActor,
-    SendMail,
-    SentOutbox,
-    Step,
-)
+from coterie.state.durable.commands import Checkpoint, RegisterActor, SendMail, SentOutbox
+from coterie.state.durable.journal_values import Notes, Step
+from coterie.state.durable.messages import MAILBOX, Ask, Identity, Mail, Output
 from coterie.state.tables import text_key
 from tests.support.cores.keys import Carts
 

@@ -10,24 +10,17 @@ import msgspec
 from coterie.actors.buffer.storage import MemoryStorage
 from coterie.proto.formats import FORMAT_13, NEWEST_FORMAT
 from coterie.proto.record_batch import KEY_HEADER
-from coterie.state.commands import Acquire, BreakLock, Command, decode_result, encode
+from coterie.state.codec import decode_result
+from coterie.state.commands import Acquire, BreakLock, Command
 from coterie.state.durable import key_queries
-from coterie.state.durable.commands import (
-    BEGIN_FORMAT,
-    KEYS,
-    FireTimers,
-    GrantedKey,
-    KeyCommit,
-    KeyCommits,
-    Mail,
-    RegisterActor,
-    SendMail,
-    TimerChange,
-)
+from coterie.state.durable.commands import BEGIN_FORMAT, FireTimers, KeyCommit, KeyCommits, RegisterActor, SendMail
 from coterie.state.durable.key_tables import Head
 from coterie.state.durable.keys import Keys
+from coterie.state.durable.messages import KEYS, Mail, TimerChange
+from coterie.state.durable.replies import GrantedKey
 from coterie.state.limits import SetLimits
 from coterie.state.state import SharedState
+from tools.earlier_formats import encode_in_earliest_format
 
 START = 1_700_000_000_000  # milliseconds
 OF_0_7: dict[str, Any] = {"keeps_outcomes": False, "reads": 0}  # what a process of that version says
@@ -120,7 +113,7 @@ class Replica(Carts):
         state = self.state
         state.actors.clock.entry = state.index + 1
         state.actors.clock.time = self.now / 1000
-        result = decode_result(state.apply(state.index + 1, *encode(command)))
+        result = decode_result(state.apply(state.index + 1, *encode_in_earliest_format(command)))
         if self._rows == "snapshot":
             self.state = SharedState.restored(state.snapshot())
         elif self._rows == "restart" or (self._rows == "mixed" and state.index % 3 == 0):

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from coterie.proto.formats import FORMAT_13
-from coterie.state.durable.commands import BEGIN_FORMAT, RowChanges
+from coterie.state.durable.commands import BEGIN_FORMAT
+from coterie.state.durable.row_values import RowChanges
 from coterie.state.durable.user_rows import number_id
 from tests.support.cores.keys import Carts
 from tests.support.cores.salvaging import History

@@ -1,10 +1,11 @@
-"""Drives the rules for the paths of strict messages, in the role of a process."""
+"""Drives the rules for the paths of messages, in the role of a process."""
 
 from __future__ import annotations
 
-from coterie.durable.turns.strict.cursor import Cursor
+from coterie.durable.turns.cursor import Cursor
 from coterie.state.durable import path_queries
-from coterie.state.durable.commands import Departure, EventKind, Notes, Output, PathEvent, PathNote, Step
+from coterie.state.durable.journal_values import Departure, EventKind, Notes, PathEvent, PathNote, Step
+from coterie.state.durable.messages import Output
 from coterie.state.durable.path_queries import PathQuery
 from coterie.state.durable.repairs import AcceptPath
 from coterie.state.tables import pack, text_key
@@ -16,7 +17,7 @@ def step(name: str, kind: EventKind = EventKind.STEP) -> PathEvent:
 
 
 class StrictCalls(Calls):
-    """Stores paths as the strict machine does."""
+    """Stores paths as a worker does."""
 
     def __init__(self, carts, **options) -> None:
         super().__init__(carts, **{"finish": True} | options)

@@ -26,7 +26,6 @@ from coterie.actors.replication.messages import AcksArrived, ForwardedBatch, Get
 from coterie.actors.replication.publish_queue import Limits
 from coterie.actors.runtime import LATER, Actor, LightFuture
 from coterie.node.replication import PeerLinks, Replication, ReplicationSettings
-from coterie.proto.formats import NEWEST_FORMAT
 from coterie.proto.raft_messages import COMMAND, LogEntry
 from coterie.proto.roster import encode_command
 from tests.support.cores.actors import actor_of
@@ -140,7 +139,6 @@ class Links:
         self.down = set()
         self.sessions = 0
         self.swallow = False  # lose forwarded publishes
-        self.reads = {}  # the format that a node reads, if it is not the latest
 
     def port(self, me):
         outer = self
@@ -161,7 +159,7 @@ class Links:
             replication = self.nodes.get(leader_id)
             if replication is None or leader_id in self.down:
                 return False
-            replication.subscribers.acks_arrived(AcksArrived(me, acks, announce, self.reads.get(me, NEWEST_FORMAT), troubles))
+            replication.subscribers.acks_arrived(AcksArrived(me, acks, announce, troubles))
             return True
 
         return send

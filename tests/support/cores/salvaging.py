@@ -26,14 +26,17 @@ from coterie.proto.command_state import chunk_blocks
 from coterie.proto.raft_codec import encode_configuration
 from coterie.proto.raft_messages import COMMAND, CONFIGURATION, Configuration, LogEntry
 from coterie.proto.record_batch import encode_batch, encode_entry
-from coterie.state.commands import Acquire, Command, PutKey, Refused, decode, decode_result, encode
-from coterie.state.durable.commands import Checkpoint, Mail, Output, RegisterActor, SendMail, ticket_of
+from coterie.state.codec import decode, decode_result
+from coterie.state.commands import Acquire, Command, PutKey, Refused
+from coterie.state.durable.commands import Checkpoint, RegisterActor, SendMail
+from coterie.state.durable.messages import Mail, Output, ticket_of
 from coterie.state.durable.outbox import OutboxSender
 from coterie.state.limits import SetLimits
 from coterie.state.state import SharedState
 from coterie.state.stores.commands import AddPart, ExpectParts, PutStored
 from coterie.state.tasks.commands import EndAttempt, Enqueue, Work
 from tests.support.cores.stored import SERVERS, change, rows
+from tools.earlier_formats import encode_in_earliest_format
 
 NOW = int(time.time() * 1000)
 LATER = NOW + 86_400_000
@@ -81,10 +84,10 @@ class History:
     def do(self, *commands: Command) -> None:
         for command in commands:
             index = self.state.index + 1
-            self._add(STATE_TOPIC, index, encode_command(*encode(command), bytes(8), 0))
+            self._add(STATE_TOPIC, index, encode_command(*encode_in_earliest_format(command), bytes(8), 0))
             self.state.actors.clock.entry = self.batches[-1].index
             self.state.actors.clock.time = self.now / 1000
-            assert not isinstance(result := decode_result(self.state.apply(index, *encode(command))), Refused), result
+            assert not isinstance(result := decode_result(self.state.apply(index, *encode_in_earliest_format(command))), Refused), result
 
     def end(self, task: str, ending: str, **more: Any) -> None:
         self.do(EndAttempt(task, self.state.tasks.running[task].run.token, ending, b"result", time=NOW, **more))

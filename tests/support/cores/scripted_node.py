@@ -12,7 +12,8 @@ import pytest
 from coterie.actors.commands.sessions import StateSessions
 from coterie.actors.errors import NoQuorum
 from coterie.actors.runtime import LightFuture, clock, run_in_thread
-from coterie.state.commands import Command, SkipRevisions, decode
+from coterie.state.codec import decode
+from coterie.state.commands import Command, SkipRevisions
 from coterie.state.messages import ProcessStarted, StateCommand, StateRead
 from coterie.state.state import SharedState
 from tests.support.cores.state_cores import Driven

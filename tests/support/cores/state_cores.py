@@ -11,11 +11,16 @@ from coterie.actors.replication.messages import ReadFrom, Topology
 from coterie.actors.runtime import LightFuture, presence
 from coterie.node.fitness import Signs, judge
 from coterie.proto.command import decode_command, encode_command
-from coterie.state.commands import decode, decode_result, encode
+from coterie.proto.formats import FORMAT_5, NEWEST_FORMAT
+from coterie.state.codec import decode, decode_result
 from coterie.state.core import StateCore
+from coterie.state.durable.commands import BEGIN_FORMAT
+from coterie.state.limits import SetLimits
 from coterie.state.messages import StateRead, request
 from coterie.state.ports import Ports
+from coterie.state.tasks.commands import SetTaskPolicy
 from coterie.transport.logs import Log
+from tools.earlier_formats import encode_in_earliest_format
 
 
 def resolved(value=None):
@@ -44,19 +49,24 @@ class Receiver:
 class Driven:
     """A `StateCore` of the node n1. Each call returns when the core has nothing left to do.
 
+    Args:
+        form: The format that its log has begun before the first command. 5 is that of a new cluster.
+
     Attributes:
         commits: Whether its proposals are committed at once. Otherwise they stay in `held`.
         proposed: All commands that it has proposed.
+        entries: The whole entries that it has proposed, which are never committed.
         renewals: (time, processes) of the renewals that it has sent.
         ahead: Commands that the leader has, and this node lacks.
         dead: The processes whose death is proven.
     """
 
-    def __init__(self, leader="n2", clock=None, directory=None, limits=None, peer=None, read_index=None):
-        self.time, self.commits, self.ahead, self.can_store, self.all_read = 100.0, True, 0, True, True
+    def __init__(self, leader="n2", clock=None, directory=None, limits=None, peer=None, read_index=None, form=NEWEST_FORMAT):
+        self.time, self.commits, self.ahead, self.can_store = 100.0, True, 0, True
         self.held, self.proposed, self.renewals, self.dead, self.bulk = [], [], [], set(), []
         self._later, self._lock, self.now = [], threading.RLock(), clock or (lambda: self.time)
         self.may_block = True
+        self.entries = []
         ports = Ports(
             log=Log("coterie.test"),
             now=self.now,
@@ -64,17 +74,20 @@ class Driven:
             when_done=lambda future, then: future.on_done(lambda: self._later.append(lambda: then(future))),
             in_background=lambda work: self.bulk.append(work) or resolved(work()),
             propose=self._propose,
+            propose_entry=self.entries.append,
             read_index=read_index or (lambda leader, timeout: resolved(ReadFrom(self.core.progress.applied + self.ahead, False))),
             confirm=lambda: resolved(ReadPoint(0, False, Leadership(1))),
             renew=self._renew,
             ask_outcomes=lambda question, timeout: peer.ask(StateRead("session", question)) if peer else LightFuture(),
-            all_read=lambda form: self.all_read,
             refusal=lambda: judge(Signs(disk_full="" if self.can_store else "full")).refusal("n1"),
             has_ended=self.dead.__contains__,
             has_begun=partial(presence.has_begun, directory),
             may_block=lambda: self.may_block,
         )
         self.core = StateCore("n1", b"origin-1", 10.0, ports, limits)
+        if form > FORMAT_5:
+            for command in (SetTaskPolicy(), limits or SetLimits(), BEGIN_FORMAT[form]()):
+                self.state.apply(0, *encode_in_earliest_format(command))
         self.ask(Topology(term=1, leader_id=leader, leads=leader == "n1"))
 
     @property
@@ -82,7 +95,7 @@ class Driven:
         return self.core.state
 
     def _propose(self, message):
-        for records, _, _, _, reply in message.requests:
+        for records, _, _, reply in message.requests:
             self.proposed += [decode(each.op, each.data) for each in map(decode_command, records)]
             if self.commits:
                 self._later.append(lambda records=records: self.core.apply(records))
@@ -125,5 +138,5 @@ class Driven:
     def apply(self, *commands):
         """Apply commands that came through other nodes, or through an earlier start of this one."""
         with self._lock:
-            self.core.apply([encode_command(*encode(command), b"origin-2", 0) for command in commands])
+            self.core.apply([encode_command(*encode_in_earliest_format(command), b"origin-2", 0) for command in commands])
             self.settle()

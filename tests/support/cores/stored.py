@@ -12,7 +12,7 @@ from coterie.actors.buffer import lmdb_buffer
 from coterie.actors.buffer.contract import BufferWrite, KnownMessageId, NewState, StateHead, StoredBatch
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.disk.data_dir import DataDir
-from coterie.actors.disk.lmdb_env import open_engine
+from coterie.actors.disk.lmdb_opening import open_engine
 from coterie.actors.raft import lmdb_log
 from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.actors.raft.log import HardState

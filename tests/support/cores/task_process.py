@@ -6,7 +6,8 @@ import msgspec
 from coterie.actors.runtime import LightFuture
 from coterie.sdk.calls.core import Ending, Runner, RunnerPorts
 from coterie.sdk.holder import HolderPorts
-from coterie.state.commands import Done, Granted, decode, encode_result
+from coterie.state.codec import decode, encode_result
+from coterie.state.commands import Done, Granted
 from coterie.state.messages import AppliedBatch, StateRead, TaskChanges
 from coterie.state.tasks.commands import Assignment, EndAttempt, Outcome, TaskRecord, Work
 from coterie.taskqueue.tasks.runs import TaskOptions, TaskRuns

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from coterie.state.commands import decode_result, encode
+from coterie.state.codec import decode_result
 from coterie.state.state import SharedState
 from coterie.state.tasks.commands import EndAttempt, Enqueue, Work
 from coterie.state.tasks.reports import Listing
+from tools.earlier_formats import encode_in_earliest_format
 
 NOW, HOUR = 1_800_000_000_000, 3_600_000
 
 
 class State(SharedState):
     def do(self, command):
-        return decode_result(self.apply(self.revision + 1, *encode(command)))
+        return decode_result(self.apply(self.revision + 1, *encode_in_earliest_format(command)))
 
     def limit(self, **limits):
         """Change limits of tasks, in any format."""

@@ -2,20 +2,9 @@
 
 from __future__ import annotations
 
-from coterie.state.durable.commands import (
-    EventKind,
-    Got,
-    Mark,
-    MarkKind,
-    NodeWait,
-    Notes,
-    Output,
-    PathEvent,
-    PathNote,
-    Run,
-    SendMail,
-    Target,
-)
+from coterie.state.durable.commands import SendMail
+from coterie.state.durable.journal_values import EventKind, Got, Mark, MarkKind, NodeWait, Notes, PathEvent, PathNote, Run, Target
+from coterie.state.durable.messages import Output
 from coterie.state.durable.paths import failure_id
 from coterie.state.durable.repairs import SignalMessage
 from coterie.state.tables import text_key

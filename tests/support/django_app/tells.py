@@ -139,7 +139,7 @@ class Tells(WithNotes, TransactionTestCase):
         for cls, method in (Invoices, Invoices.inside), (AsyncInvoices, AsyncInvoices.entered), (AsyncInvoices, AsyncInvoices.nested):
             actor_call.warn_once.cache_clear()
             self.warning.reset_mock()
-            cluster.register(cls, name=method.__name__, each="key", finish=True)
+            cluster.register(cls, name=method.__name__, each="key")
             address = cluster.actor_named(method.__name__, cls, key=1).using(timeout=60)
             address.ask(cls.outside)
             self.warning.assert_not_called()

@@ -21,6 +21,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 
+from coterie import __version__
 from coterie.node.ipc.codec import encode
 from coterie.node.ipc.messages import ClientHello
 from coterie.node.ipc.remote_connection import PROTOCOL
@@ -57,7 +58,7 @@ def grpc_call(stream: int, path: bytes = b"/cluster.v1.Management/GetStatus", mo
 GRPC_HELLO = PREFACE + frame(4, 0, 0, b"")
 GRPC_QUESTION = b"\x00" + struct.pack(">I", 0)
 
-CLIENT_HELLO = encode([0, 1, ClientHello(PROTOCOL, "0", "1-a@stranger")])
+CLIENT_HELLO = encode([0, 1, ClientHello(PROTOCOL, __version__, "1-a@stranger")])
 
 # A complete request; the beginning of a slow client's request; and the beginning of a request that announces 100 MB.
 WHOLE: dict[str, bytes] = {

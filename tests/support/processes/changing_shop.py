@@ -125,8 +125,8 @@ logging.basicConfig(level=logging.WARNING)
 phase = "idle"
 stopping = threading.Event()
 with Path(f"{NAME}.calls").open("ab", buffering=0) as calls, Cluster(**json.loads(Path("settings.json").read_text())) as cluster:
-    cluster.register(Shop, name="shop")
-    cluster.register(Shop, name="shops", each="key")
+    cluster.register(Shop, name="shop", unfit="letter")
+    cluster.register(Shop, name="shops", each="key", unfit="letter")
     caller = threading.Thread(target=load, args=(cluster,))
     caller.start()
     for line in sys.stdin:

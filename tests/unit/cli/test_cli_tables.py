@@ -104,6 +104,7 @@ JOB = {
     "Name": "send-invoices",
     "Schedule": "every 15s",
     "Processes": 3,
+    "Paused": False,
     "Next": 15,
     "LastSuccess": None,
     "LastOutcome": "failed",
@@ -117,7 +118,11 @@ LOCK = {"lock": "warehouse/eu-central/import", "node": "n1", "process": "5057-05
     ("view", "document", "words"),
     [
         (cli_tables.jobs_view, {"Jobs": [JOB]}, ["send-invoices", "1970-01-01", "smtp.example.com:25"]),
-        (cli_tables.locks_view, {"locks": [LOCK | {"queue": [{"node": "n2", "process": "1-a"}]}]}, [LOCK["lock"], LOCK["process"], "n2"]),
+        (
+            cli_tables.locks_view,
+            {"locks": [LOCK | {"timeout": None, "queue": [{"node": "n2", "process": "1-a"}]}]},
+            [LOCK["lock"], LOCK["process"], "n2"],
+        ),
         (cli_tables.topics_view, topics_document(STATUS), [topic["Topic"] for topic in STATUS["Topics"]]),
     ],
     ids=["jobs", "locks", "topics"],

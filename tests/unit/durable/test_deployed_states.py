@@ -5,7 +5,6 @@ import uuid
 from dataclasses import dataclass, field, make_dataclass
 from datetime import datetime
 from decimal import Decimal
-from types import SimpleNamespace
 from zoneinfo import ZoneInfo
 
 import attrs
@@ -15,7 +14,6 @@ import pytest
 
 from coterie import ClusterActor, PayloadTooLarge, UndecodablePayload
 from coterie.durable.definition import ActorClass, read_state
-from coterie.durable.encoding.state import StateMemory
 from coterie.durable.running.instance import Instance, Work
 from coterie.testing import LocalActor, LocalActors
 
@@ -34,15 +32,14 @@ ACCOUNTS = {
 }
 
 
-def stored_by(hint, stored, call=lambda actor: None, has_format_11=True):
+def stored_by(hint, stored, call=lambda actor: None):
     """Return the state that a key has in the cluster after one call."""
 
     class Key(ClusterActor[hint]):
         def on_start(self):
             pass
 
-    memory = StateMemory(SimpleNamespace(has_format_10=True, has_format_11=has_format_11))
-    instance = Instance(ActorClass(Key), msgspec.json.encode(stored), 1, pytest.fail, pytest.fail, memory, key="ada")
+    instance = Instance(ActorClass(Key), msgspec.json.encode(stored), 1, pytest.fail, pytest.fail, key="ada")
     started = instance.call(instance.start)[1].state
     data = instance.call(Work(lambda: call(instance.actor)))[1].state or started
     return stored if data is None else json.loads(data)
@@ -97,13 +94,12 @@ def test_a_migration_over_the_limit_keeps_its_zones_and_shrinks_in_small_steps()
     assert (len(diary.state.text), diary.state.at.tzinfo) == (1_399_999, ZoneInfo("Europe/Rome"))
 
 
-@pytest.mark.parametrize(("count", "has_format_11", "reason"), [(800, False, "0.8.0 on all nodes"), (1000, True, "2,097,152")])
-def test_a_state_that_the_cluster_cannot_store_must_shrink_enough(count, has_format_11, reason):
-    notes = NOTES[:1] * count
+def test_a_state_that_the_cluster_cannot_store_must_shrink_enough():
+    notes = NOTES[:1] * 1000
     for call in (lambda actor: None, lambda actor: actor.state.pop()):
-        with pytest.raises(PayloadTooLarge, match=reason):
-            stored_by(list[Note], notes, call, has_format_11)
-    assert stored_by(list[Note], notes, lambda actor: actor.state.clear(), has_format_11) == []
+        with pytest.raises(PayloadTooLarge, match="2,097,152"):
+            stored_by(list[Note], notes, call)
+    assert stored_by(list[Note], notes, lambda actor: actor.state.clear()) == []
 
 
 class Wall(ClusterActor[list[make_dataclass("Post", [], bases=(Note,))]]):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from coterie import InvalidRequest, Overloaded, UndecodablePayload, VersionMismatch
+from coterie import InvalidRequest, Overloaded, UndecodablePayload
 from coterie.actors.runtime import LightFuture
 from coterie.durable.encoding.rows import RowCodec
 from coterie.durable.following.positions import RowPosition, StatePosition
@@ -10,8 +10,8 @@ from coterie.durable.following.shared_reads import SharedReads
 from coterie.sdk.holder import HolderPorts
 from coterie.state.durable import news
 from coterie.state.durable.asks import Party
-from coterie.state.durable.commands import Shelf
 from coterie.state.durable.news import News, NewsQuery, NewsReads
+from coterie.state.durable.row_values import Shelf
 from coterie.state.state import SharedState
 from coterie.state.tables import pack
 
@@ -31,8 +31,8 @@ def test_a_late_shared_answer_never_takes_a_watch_back(watch):
     assert not watch.has_item and watch.next_read().is_fresh
 
 
-def test_a_node_without_the_query_needs_an_upgrade(watch):
-    with pytest.raises(VersionMismatch, match="upgrade the nodes"):
+def test_a_refused_read_is_not_repeated(watch):
+    with pytest.raises(InvalidRequest, match="no such query"):
         watch.failed(InvalidRequest("no such query"), 0, 0)
 
 

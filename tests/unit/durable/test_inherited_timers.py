@@ -2,13 +2,15 @@
 
 from coterie.actors.messages import Applied
 from coterie.actors.runtime import LightFuture
+from coterie.durable.turns.batching import Effects
 from coterie.durable.turns.named_turn import NamedTurn
 from coterie.durable.turns.surroundings import Surroundings
-from coterie.durable.turns.turn import Effects
 from coterie.proto.packing import pack
 from coterie.sdk.holder import HolderPorts
-from coterie.state.commands import Acquire, BreakLock, Done, decode_result, encode, encode_result
-from coterie.state.durable.commands import Checkpoint, FireTimers, Mail, RegisterActor, SendMail, TimerChange
+from coterie.state.codec import decode_result, encode, encode_result
+from coterie.state.commands import Acquire, BreakLock, Done
+from coterie.state.durable.commands import Checkpoint, FireTimers, RegisterActor, SendMail
+from coterie.state.durable.messages import Mail, TimerChange
 from coterie.state.limits import SetLimits
 from coterie.state.messages import DeliveryRules, StateRead
 from coterie.state.positions import PREFIX

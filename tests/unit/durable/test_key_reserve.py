@@ -11,8 +11,10 @@ from coterie.actors.runtime import LightFuture
 from coterie.durable.turns.key_worker import KeyWorker, Terms
 from coterie.durable.turns.surroundings import Surroundings
 from coterie.sdk.holder import HolderPorts
-from coterie.state.commands import Done, decode, encode_result
-from coterie.state.durable.commands import GrantedKey, GrantPage, Message
+from coterie.state.codec import decode, encode_result
+from coterie.state.commands import Done
+from coterie.state.durable.messages import Message
+from coterie.state.durable.replies import GrantedKey, GrantPage
 from coterie.state.messages import DeliveryRules, StateRead
 from coterie.state.tables import pack
 

@@ -6,8 +6,10 @@ from coterie.durable.turns.asks import Asked
 from coterie.durable.turns.key_worker import KeyWorker, Terms
 from coterie.durable.turns.surroundings import Surroundings
 from coterie.sdk.holder import HolderPorts
-from coterie.state.commands import Done, encode_result
-from coterie.state.durable.commands import SUSPICIOUS, Ask, GrantedKey, GrantPage, Mail, Message, Output
+from coterie.state.codec import encode_result
+from coterie.state.commands import Done
+from coterie.state.durable.messages import SUSPICIOUS, Ask, Mail, Message, Output
+from coterie.state.durable.replies import GrantedKey, GrantPage
 from coterie.state.messages import DeliveryRules, StateRead
 from coterie.state.tables import pack
 

@@ -1,6 +1,7 @@
 """Several actors run together without a cluster."""
 
 import asyncio
+import contextlib
 import threading
 
 import pytest
@@ -16,7 +17,7 @@ from coterie import (
     InvalidRequest,
     Publish,
 )
-from coterie.testing import LocalActors
+from coterie.testing import LocalActor, LocalActors
 
 
 class SoldOut(HandlerFailed):
@@ -139,21 +140,83 @@ def test_plain_and_async_actors_ask_each_other_until_a_circle_closes(actors):
             first.ask(Plain.relay, circle)
 
 
-def test_errors_reach_the_test(actors):
-    with pytest.raises(HandlerFailed, match="HandlerFailed: the actor 'stock' failed: ValueError: broken"):
-        cart(actors).ask(Cart.pass_on, "ask", "stock")
-    with pytest.raises(ValueError, match="broken"):
-        cart(actors).ask(Cart.pass_on, "tell", "stock")
-    with pytest.raises(HandlerFailed, match="InvalidRequest: nobody has registered"):
-        cart(actors).ask(Cart.pass_on, "ask", "stokc")
-    with pytest.raises(InvalidRequest, match="nobody has registered"):
-        cart(actors).ask(Cart.pass_on, "tell", "stokc")
+@pytest.mark.parametrize(
+    ("method", "name", "error", "text"),
+    [
+        # The caller never sees an unexpected error of its ask, and keeps asking.
+        ("ask", "stock", DeadlineExceeded, "HandlerFailed: the actor 'stock' failed: ValueError: broken"),
+        ("ask", "stokc", DeadlineExceeded, "InvalidRequest: nobody has registered"),
+        ("tell", "stock", ValueError, "broken"),
+        ("tell", "stokc", InvalidRequest, "nobody has registered"),
+    ],
+)
+def test_the_error_of_a_further_message_reaches_the_test(actors, method, name, error, text):
+    with pytest.raises(error, match=text):
+        cart(actors).ask(Cart.pass_on, method, name)
+    assert stock(actors, "a").state() == 0
+
+
+def test_a_missing_key_and_the_error_of_a_timer_reach_the_test(actors):
     with pytest.raises(InvalidRequest, match="pass key="):
         actors.actor_named("stock", Stock).tell(Stock.add, 1)
     stock(actors, "a").tell(Stock.later, -1, 5)
     with pytest.raises(ValueError, match="negative"):
         actors.advance(5)
     assert stock(actors, "a").state() == 0
+
+
+class Flaky(ClusterActor[list[str]]):
+    def __init__(self, tries):
+        super().__init__()
+        self.tries = tries
+
+    def on_receive(self, message: str) -> None:
+        self.tries.append(message)
+        if message == "begins work":
+            self.node.step_as(int, "count", int)
+        if message == "ticks":
+            self.timers.set("tick", "breaks", after=1)
+        elif message != "works":
+            raise ConnectionError(message)
+        self.state.append(message)
+
+
+@pytest.fixture(params=["alone", "alone keyed", "together", "together keyed"])
+def flaky(request):
+    """Return a function that starts a `Flaky`, and returns its helper, its address and its tries."""
+    key = "ada" if "keyed" in request.param else None
+
+    def start(**options):
+        tries = []
+        if "alone" in request.param:
+            actor = stack.enter_context(LocalActor(Flaky, key=key, args=[tries], **options))
+            return actor, actor, tries
+        actors = stack.enter_context(LocalActors())
+        actors.register(Flaky, name="flaky", each=key and "key", args=[tries], **options)
+        return actors, actors.actor_named("flaky", Flaky, key=key), tries
+
+    with contextlib.ExitStack() as stack:
+        yield start
+
+
+@pytest.mark.parametrize(("options", "message"), [({}, "breaks"), ({"strict": False}, "begins work")])
+def test_a_failing_tell_keeps_its_place(flaky, options, message):
+    _, address, tries = flaky(**options)
+    for sent in (message, "works"):
+        with pytest.raises(ConnectionError, match="keeps its place"):
+            address.tell(sent)
+    assert tries == [message] * 20
+
+
+def test_without_strict_a_tell_or_a_timer_that_has_begun_no_work_ends_after_ten_attempts(flaky):
+    helper, address, tries = flaky(strict=False)
+    with pytest.raises(ConnectionError):
+        address.tell("breaks")
+    address.tell("ticks")
+    with pytest.raises(ConnectionError):
+        helper.advance(1)
+    address.tell("works")
+    assert tries == [*["breaks"] * 10, "ticks", *["breaks"] * 10, "works"]
 
 
 def test_a_message_id_counts_once_for_ten_minutes(actors):

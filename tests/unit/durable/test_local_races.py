@@ -1,4 +1,4 @@
-"""A retry of a class with `finish` stays in the branch that its tasks have chosen."""
+"""A retry stays in the branch that its tasks have chosen."""
 
 import asyncio
 import contextlib
@@ -7,6 +7,10 @@ import pytest
 
 from coterie import AsyncClusterActor, GaveUp, HandlerFailed
 from coterie.testing import LocalActor, LocalActors
+
+
+class SoldOut(HandlerFailed):
+    pass
 
 
 class Order(AsyncClusterActor[None]):
@@ -19,7 +23,7 @@ class Order(AsyncClusterActor[None]):
 
 
 def play(script, **options):
-    with LocalActor(Order, args=(script,), key="17", finish=True, **options) as order:
+    with LocalActor(Order, args=(script,), key="17", **options) as order:
         return order.ask(Order.play)
 
 
@@ -72,11 +76,12 @@ def test_a_step_whose_task_is_cancelled_before_a_refund_does_not_run_again(wrap,
         if done:
             return "shipped"
         shipping.cancel()
-        await node.step("refund", failing_once(effects, "refund"))
+        await node.step("refund", effects.append, "refund")
+        await failing_once(effects, "mail")()  # Outside a step, the error fails the attempt.
         return "refunded"
 
     effects = []
-    assert (play(script), effects) == ("refunded", ["refund", "refund"])
+    assert (play(script), effects) == ("refunded", ["refund", "mail", "mail"])
 
 
 def test_a_step_that_fails_at_once_keeps_no_other_from_beginning():
@@ -109,7 +114,7 @@ def test_a_race_has_one_winner_which_is_the_same_in_a_retry(wrap, are_together):
         done, _ = await asyncio.wait(quotes, return_when=asyncio.FIRST_COMPLETED)
         winners.append([each.result() for each in done])
         await node.step("pay", pay)
-        await node.step("mail", failing_once(effects, "mail"))
+        await failing_once(effects, "mail")()  # Outside a step, the error fails the attempt.
 
     effects = []
     winners = []
@@ -120,7 +125,7 @@ def test_a_race_has_one_winner_which_is_the_same_in_a_retry(wrap, are_together):
 @pytest.mark.parametrize("before", ["timeout", "group"])
 def test_a_step_gives_up_in_a_task_that_has_been_cancelled_before(before):
     async def refuse():
-        raise HandlerFailed("sold out")
+        raise SoldOut
 
     async def release(node):
         with pytest.raises(GaveUp):
@@ -146,7 +151,7 @@ def test_a_step_gives_up_in_a_task_that_has_been_cancelled_before(before):
 
 def test_the_timeout_of_a_class_is_a_timeout_after_a_task_group_has_failed():
     async def refuse():
-        raise HandlerFailed("sold out")
+        raise SoldOut
 
     async def script(node):
         with contextlib.suppress(ExceptionGroup):
@@ -159,24 +164,25 @@ def test_the_timeout_of_a_class_is_a_timeout_after_a_task_group_has_failed():
             actors.actor_named("order", Order).tell(Order.play)
 
 
-def test_a_timeout_that_passes_through_a_cleanup_gets_another_try_at_once():
+def test_a_timeout_that_a_cleanup_has_followed_comes_again_in_each_attempt():
     async def script(node):
         async def reserve():
             effects.append("reserve")
-            if len(effects) == 1:
-                await hang()
+            limits[0].reschedule(0)  # The first attempt times out as soon as its step runs.
+            await hang()
 
-        attempts.append(None)
         try:
-            async with asyncio.timeout(0.05):
+            async with asyncio.timeout(0.05 if limits else None) as limit:
+                limits.append(limit)
                 await node.step("reserve", reserve)
         finally:
             await node.step("log", effects.append, "log")
 
     effects = []
-    attempts = []
-    play(script)
-    assert (effects, len(attempts)) == (["reserve", "log", "reserve"], 2)
+    limits = []
+    with pytest.raises(TimeoutError, match="further work has followed a timeout"):
+        play(script)
+    assert (effects, len(limits)) == (["reserve", "log"], 10)
 
 
 def test_a_cancelled_caller_says_that_its_callees_continue():
@@ -186,6 +192,6 @@ def test_a_cancelled_caller_says_that_its_callees_continue():
 
     with LocalActors() as actors:
         actors.register(Order, name="courier", args=(lambda node: asyncio.sleep(0),))
-        actors.register(Order, name="order", args=(script,), finish=True)
+        actors.register(Order, name="order", args=(script,))
         with actors.cancel_after(1), pytest.raises(HandlerFailed, match=r"cancelled at the step 'mail'.* has asked continue"):
             actors.actor_named("order", Order).ask(Order.play)

@@ -10,7 +10,16 @@ from uuid import UUID, uuid4
 
 import pytest
 
-from coterie import AsyncClusterActor, ClusterActor, HandlerFailed, InvalidRequest, Publish
+from coterie import (
+    AsyncClusterActor,
+    ClusterActor,
+    DeadlineExceeded,
+    GaveUp,
+    InvalidRequest,
+    PathChanged,
+    Publish,
+    RejectRecord,
+)
 from coterie.testing import LocalActor, LocalActors
 
 calls: list[str] = []
@@ -34,7 +43,7 @@ class Bank(ClusterActor[int]):
         return self.state
 
     def refuse(self) -> None:
-        raise HandlerFailed(outside("refused"))
+        raise RejectRecord(outside("refused"))
 
 
 class Plain(ClusterActor[Order]):
@@ -58,8 +67,8 @@ class Plain(ClusterActor[Order]):
         self.node.step(str(uuid4()), outside, "a")
 
     def misuse(self) -> None:
-        with pytest.raises(InvalidRequest, match="a repeat would skip it"):
-            self.node.step("a", lambda: self.state)
+        with pytest.raises(GaveUp, match="a repeat would skip it"):
+            self.node.using(attempts=1).step("a", lambda: self.state)
         self.node.step("a", outside, "a")
         with pytest.raises(InvalidRequest, match="already has a step"):
             self.node.step("a", outside, "a")
@@ -83,8 +92,8 @@ class Async(AsyncClusterActor[Order]):
         await self.node.step(str(uuid4()), outside, "a")
 
     async def misuse(self) -> None:
-        with pytest.raises(InvalidRequest, match="a repeat would skip it"):
-            await self.node.step("a", lambda: self.state)
+        with pytest.raises(GaveUp, match="a repeat would skip it"):
+            await self.node.using(attempts=1).step("a", lambda: self.state)
         await self.node.step("a", outside, "a")
         with pytest.raises(InvalidRequest, match="already has a step"):
             await self.node.step("a", outside, "a")
@@ -99,7 +108,7 @@ class Async(AsyncClusterActor[Order]):
         bank = self.node.actor_named("bank", Bank)
         answered = asyncio.Event()
         step = asyncio.create_task(self.node.step_as(bool, "wait", answered.wait))
-        asks = bank.ask(Bank.refuse), self.node.actor_named("nobody").ask(1), bank.ask(Bank.add, 1)
+        asks = bank.ask(Bank.refuse), self.node.actor_named("nobody").using(give_up_after=0.05).ask(1), bank.ask(Bank.add, 1)
         outcomes = await asyncio.gather(*asks, return_exceptions=True)
         answered.set()
         return [type(each).__name__ for each in (*outcomes, await step)]
@@ -172,14 +181,14 @@ def test_steps_have_the_guards_of_a_cluster(start: Any, cls: Any, key: str | Non
 
 @both_helpers
 @both_classes
-def test_an_unused_outcome_or_a_missed_point_fails_the_test(start: Any, cls: Any, key: str | None) -> None:
+def test_a_changed_path_or_a_missed_point_fails_the_test(start: Any, cls: Any, key: str | None) -> None:
     with start(cls, key) as (helper, order):
-        with pytest.raises(AssertionError, match=r"rename\(\) has ended without the outcome of the step"), helper.repeat_after(1):
-            order.tell(cls.rename)
         with pytest.raises(AssertionError, match=r"no message has completed the step 'd'.*the step 'c'"), helper.repeat_after("d"):
             order.tell(cls.place)
         with pytest.raises(InvalidRequest, match="a number from 1"), helper.repeat_after(0):
             pass
+        with pytest.raises(PathChanged, match="but they had the step"), helper.repeat_after(1):
+            order.tell(cls.rename)
 
 
 @both_helpers
@@ -222,21 +231,21 @@ def test_each_ask_counts_once_whether_caller_or_callee_runs_again(cls: Any, key:
 @both_classes
 def test_changed_arguments_fail_the_test_although_the_actor_catches_the_error(cls: Any, key: str | None) -> None:
     with together(cls, key) as (actors, order):
-        with pytest.raises(AssertionError, match=r"the ask of add\(\) to the actor 'bank'"), actors.repeat_after(Bank.add):
-            order.ask(cls.pay, True)
+        with pytest.raises(PathChanged, match=r"the ask of add\(\) to the actor 'bank'"), actors.repeat_after(Bank.add):
+            order.tell(cls.pay, True)
         assert actors.actor_named("bank", Bank).state() == 1
 
 
 def test_a_changed_repeat_ends_under_frozen_time(key: str | None) -> None:
     with pytest.importorskip("freezegun").freeze_time("2020-01-01"), together(Async, key) as (actors, order):
-        with pytest.raises(AssertionError, match="without the outcome"), actors.repeat_after(Bank.add):
+        with pytest.raises(DeadlineExceeded, match="PathChanged"), actors.repeat_after(Bank.add):
             order.ask(Async.pay, True)
         assert calls == ["book"]
 
 
 def test_errors_and_replies_arrive_while_a_step_runs(key: str | None) -> None:
     with together(Async, key) as (actors, order), actors.repeat_after("wait"):
-        assert order.ask(Async.mix) == ["HandlerFailed", "InvalidRequest", "int", "bool"]
+        assert order.ask(Async.mix) == ["HandlerFailed", "GaveUp", "int", "bool"]
     assert calls == ["refused", "book"]
 
 

@@ -7,7 +7,7 @@ from uuid import UUID, uuid4
 
 import pytest
 
-from coterie import AsyncClusterActor, ClusterActor, InvalidRequest, Rows, RowsReset, UndecodablePayload
+from coterie import AsyncClusterActor, ClusterActor, GaveUp, InvalidRequest, Rows, RowsReset, UndecodablePayload
 from coterie.testing import LocalActor, LocalActors
 from coterie.transport import logs
 
@@ -22,7 +22,7 @@ class Account(ClusterActor[int]):
 
     def book(self, cents: int) -> int:
         number = self.entries.append(Entry(cents))
-        self.node.step_as(float, "check", lambda: 1 / cents)
+        self.node.using(attempts=1).step_as(float, "check", lambda: 1 / cents)
         self.state += cents
         return number
 
@@ -48,7 +48,7 @@ class Chat(AsyncClusterActor[None]):
 
 def test_a_local_actor_begins_with_given_rows_and_rolls_back_its_own():
     with LocalActor(Account, 5, key="ada", rows={Account.entries: {7: {"cents": 5}}}) as account:
-        with pytest.raises(ZeroDivisionError):
+        with pytest.raises(GaveUp, match="ZeroDivisionError"):
             account.ask(Account.book, 0)
         with account.repeat_after("check"):
             assert account.ask(Account.book, 2) == 8
@@ -57,9 +57,8 @@ def test_a_local_actor_begins_with_given_rows_and_rolls_back_its_own():
         assert account.ask(Account.total) == account.state == 7
 
 
-@pytest.mark.parametrize("finish", [False, True])
-def test_a_row_that_does_not_fit_reaches_the_test(finish):
-    account = LocalActor(Account, key="ada", rows={Account.entries: {1: {"amount": 5}}}, finish=finish)
+def test_a_row_that_does_not_fit_reaches_the_test():
+    account = LocalActor(Account, key="ada", rows={Account.entries: {1: {"amount": 5}}})
     with pytest.raises(UndecodablePayload, match="the row 1 of 'entries'"):
         account.ask(Account.total)
 
@@ -98,7 +97,7 @@ def test_an_async_class_reads_rows_in_its_start():
 
 def test_local_followers_end_where_real_ones_would_wait():
     with LocalActors() as actors:
-        actors.register(Account, name="account", each="key", finish=True)
+        actors.register(Account, name="account", each="key")
         ada = actors.actor_named("account", Account, key="ada")
         follower = ada.rows(Account.entries).follow()
         watch = ada.watch()

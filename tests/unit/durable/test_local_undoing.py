@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from coterie import AsyncClusterActor, CallCancelled, ClusterActor, GaveUp, InvalidRequest
+from coterie import AsyncClusterActor, CallCancelled, ClusterActor, GaveUp
 from coterie.testing import LocalActor, LocalActors
 
 done: list[str] = []
@@ -99,8 +99,8 @@ def key(request):
 @pytest.fixture
 def several(cls, key):
     with LocalActors() as helper:
-        helper.register(Courier, name="courier", finish=True)
-        helper.register(cls, name="cart", each=key and "key", finish=True)
+        helper.register(Courier, name="courier")
+        helper.register(cls, name="cart", each=key and "key")
         cart = helper.actor_named("cart", cls, key=key)
         yield SimpleNamespace(
             helper=helper,
@@ -111,7 +111,7 @@ def several(cls, key):
 
 @pytest.fixture
 def alone(cls, key):
-    with LocalActor(cls, key=key, finish=True) as helper:
+    with LocalActor(cls, key=key) as helper:
         yield SimpleNamespace(helper=helper, tell=lambda number, *call: helper.tell(*call), cancel=helper.cancel)
 
 
@@ -201,16 +201,15 @@ def test_a_cancel_frees_the_caller_of_a_stuck_actor(several, cls, whom):
 
 
 def test_a_coroutine_that_hangs_gives_up_in_real_time():
-    with LocalActor(AsyncCart, finish=True) as cart, pytest.raises(GaveUp):
+    with LocalActor(AsyncCart) as cart, pytest.raises(GaveUp):
         cart.ask(AsyncCart.hang)
 
 
-def test_a_class_without_finish_cannot_be_cancelled():
-    with LocalActor(Courier) as courier:
-        with pytest.raises(InvalidRequest, match="finish=True"):
-            courier.cancel()
-        with pytest.raises(AssertionError, match="finish=True"), courier.cancel_after("ship"):
-            courier.tell(Courier.ship)
+@pytest.mark.parametrize("strict", [True, False])
+def test_any_class_can_be_cancelled(strict):
+    with LocalActor(Cart, strict=strict) as cart, cart.cancel_after("charge"):
+        cart.tell(Cart.buy)
+    assert done == REFUNDED
 
 
 class Reminder(ClusterActor[int]):
@@ -234,7 +233,7 @@ class AsyncReminder(AsyncClusterActor[int]):
 @pytest.mark.parametrize("cls", [Reminder, AsyncReminder])
 def test_each_round_of_a_loop_has_its_own_deadline(cls):
     down.add("ship")
-    with LocalActor(cls, finish=True) as reminder:
+    with LocalActor(cls) as reminder:
         with stuck():
             reminder.tell(cls.remind)
         for alerts in range(3):
@@ -250,7 +249,7 @@ def test_each_round_of_a_loop_has_its_own_deadline(cls):
 @pytest.mark.parametrize("cls", [Cart, AsyncCart])
 def test_a_cancel_affects_no_later_message(cls, is_waiting):
     down.add("ship")
-    with LocalActor(cls, finish=True) as cart:
+    with LocalActor(cls) as cart:
         with stuck():
             cart.tell(cls.buy)
         if is_waiting:

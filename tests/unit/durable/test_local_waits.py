@@ -1,4 +1,4 @@
-"""Strict calls sleep and wait for signals in the test helpers."""
+"""Calls sleep and wait for signals in the test helpers."""
 
 import asyncio
 import contextlib
@@ -19,7 +19,7 @@ from coterie import (
 )
 from coterie.durable.testing import pacer
 from coterie.testing import LocalActor, LocalActors
-from tests.unit.durable.strict_stories import ALL, ASYNC, result_of, stories
+from tests.unit.durable.stories import ALL, ASYNC, result_of, stories
 
 story = stories(*ALL, pytest.mark.ci)
 async_story = stories(*ASYNC, pytest.mark.ci)
@@ -158,24 +158,6 @@ def test_a_deploy_that_removes_or_renames_a_sleep_changes_the_path(story, name):
     assert story.done == ["ship"]
 
 
-def test_a_message_that_has_begun_under_finish_is_stuck_at_a_sleep(story):
-    async def before(order):
-        await order.step("charge")
-
-    async def after(order):
-        await order.step("charge")
-        await order.sleep("nap", "1h")
-
-    helper = story.start(before, finish=True)
-    story.place_until("charge")
-    story.deploy(after, strict=True)
-    with pytest.raises(InvalidRequest, match="has begun before its class had strict=True"):
-        helper.advance(0)
-    story.deploy(before)
-    story.resume()
-    assert (story.done, story.ended) == (["charge"], 1)
-
-
 def paying(returns):
     async def version(order):
         await order.step(f"pay {await order.wait_for('amount', returns)}")
@@ -264,7 +246,7 @@ def test_a_branch_that_never_ends_does_not_hang_the_test(async_story, monkeypatc
     assert async_story.ended == 1
 
 
-def test_strict_calls_add_no_further_task_factories_to_their_event_loop(async_story):
+def test_calls_add_no_further_task_factories_to_their_event_loop(async_story):
     factories = []
 
     async def version(order):
@@ -305,7 +287,7 @@ class Trial(ClusterActor[list[str]]):
 
 
 def test_the_time_and_a_timer_count_from_the_end_of_a_sleep_on_a_frozen_clock():
-    with time_machine.travel(datetime(2020, 1, 1, 12, tzinfo=UTC), tick=False), LocalActor(Trial, key="ada", strict=True) as trial:
+    with time_machine.travel(datetime(2020, 1, 1, 12, tzinfo=UTC), tick=False), LocalActor(Trial, key="ada") as trial:
         with pytest.raises(DeadlineExceeded, match="waits for the sleep 'trial'; use tell"):
             trial.ask(Trial.begin)
         assert trial.waiting_for()[0].until.date() == datetime(2020, 1, 31, tzinfo=UTC).date()
@@ -316,7 +298,7 @@ def test_the_time_and_a_timer_count_from_the_end_of_a_sleep_on_a_frozen_clock():
 
 def test_submit_gets_the_reply_of_a_call_that_waits():
     with LocalActors() as actors:
-        actors.register(Trial, name="trial", each="key", strict=True)
+        actors.register(Trial, name="trial", each="key")
         trial = actors.actor_named("trial", Trial, key="ada")
         reply = trial.submit(Trial.begin)
         with pytest.raises(DeadlineExceeded, match="waits for the sleep 'trial'"):
@@ -343,7 +325,7 @@ def test_sleeps_and_timers_of_several_keys_end_in_the_order_of_their_times():
             seen.append(self.key)
 
     with LocalActors() as actors:
-        actors.register(Alarm, name="alarm", each="key", strict=True)
+        actors.register(Alarm, name="alarm", each="key")
         for key, method, hours in ("d", Alarm.sleep, 3), ("b", Alarm.set, 2), ("c", Alarm.sleep, 2), ("a", Alarm.sleep, 1):
             actors.actor_named("alarm", Alarm, key=key).tell(method, hours)
         actors.advance("1d")
@@ -355,7 +337,7 @@ def test_a_signal_may_come_before_its_message_begins():
         def vote(self) -> None:
             self.state.append(self.node.wait_for("vote", str, timeout=None))
 
-    with LocalActor(Poll, strict=True) as poll:
+    with LocalActor(Poll) as poll:
         poll.tell(Poll.vote)
         poll.tell(Poll.vote)
         assert [poll.signal("vote", "no", number=2), poll.signal("vote", "yes")] == ["stored", "stored"]
@@ -380,7 +362,7 @@ class Campaign:
     def __init__(self, actors, kind):
         self.actors = actors
         self.words = kind.split()
-        actors.register(Batch, name="batch", each="key", strict=True)
+        actors.register(Batch, name="batch", each="key")
         self.batch = actors.actor_named("batch", Batch, key="1").using(message_id="run")
 
     def submit(self, version, **options):
@@ -399,7 +381,7 @@ class Campaign:
 
         cls = Async if "async" in self.words else Plain
         key = "ada" if "keyed" in self.words else None
-        self.actors.register(cls, name="campaign", each=key and "key", **({"strict": True} | options))
+        self.actors.register(cls, name="campaign", each=key and "key", **options)
         self.address = self.actors.actor_named("campaign", cls, key=key).using(message_id="run")
         return self.address.submit(cls.run)
 
@@ -463,7 +445,7 @@ def test_an_actor_that_is_alone_cannot_signal():
         def approve(self) -> None:
             self.node.actor_named("order").signal("approval", True, message_id="place")
 
-    with LocalActor(Manager, strict=True) as manager, pytest.raises(InvalidRequest, match="use LocalActors"):
+    with LocalActor(Manager) as manager, pytest.raises(InvalidRequest, match="use LocalActors"):
         manager.ask(Manager.approve)
 
 
@@ -501,3 +483,22 @@ def test_a_dropped_value_does_not_restart_give_up_after(story):
             story.signal("go", "perhaps")
     helper.advance("61m")
     assert story.done == ["gave up"]
+
+
+@pytest.mark.parametrize("winner", ["offer ends", "approval"])
+def test_advance_returns_after_a_call_has_stopped_one_wait_and_awaits_an_earlier_one(async_story, winner):
+    async def offer(order):
+        waits = order.wait_for("approval", timeout="3d"), order.sleep("nap", "1d"), order.sleep("offer ends", "1h")
+        approval, nap, ends = map(asyncio.create_task, waits)
+        _, (loser,) = await asyncio.wait([approval, ends], return_when=asyncio.FIRST_COMPLETED)
+        loser.cancel()
+        await nap
+
+    helper = async_story.start(offer)
+    async_story.place()
+    if winner == "approval":
+        async_story.signal("approval", True)
+    helper.advance("2h")
+    assert (names(async_story.waiting_for()), async_story.ended) == (["nap"], 0)
+    helper.advance("1d")
+    assert async_story.ended == 1

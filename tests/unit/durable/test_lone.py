@@ -8,13 +8,14 @@ from coterie.actors.messages import Applied
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.futures import succeeded
 from coterie.actors.runtime.long_waits import LONG_WAITS
-from coterie.durable.caller import lone
+from coterie.durable.caller import direct_sends
 from coterie.durable.caller.mailer import Call, Mailer
 from coterie.durable.encoding.outputs import mail_of
 from coterie.proto.record_batch import ORIGIN_HEADER
 from coterie.sdk.holder import HolderPorts
-from coterie.state import standing
-from coterie.state.commands import Done, encode_result
+from coterie.state import work_origin
+from coterie.state.codec import encode_result
+from coterie.state.commands import Done
 from coterie.state.durable.commands import SendMail
 from coterie.state.durable.wire import decode_for_actor
 from coterie.state.messages import StateRead
@@ -53,16 +54,16 @@ def test_a_message_waits_while_its_process_registers_or_offers_the_class():
 
 
 def test_a_thread_whose_owner_must_learn_of_long_waits_uses_the_mailer(monkeypatch):
-    assert lone.may_go_alone(an_ask(), 0.0)
+    assert direct_sends.may_go_alone(an_ask(), 0.0)
     monkeypatch.setattr(LONG_WAITS, "notify", lambda: True)
-    assert not lone.may_go_alone(an_ask(), 0.0)
+    assert not direct_sends.may_go_alone(an_ask(), 0.0)
 
 
 def test_the_message_is_new_work_and_names_its_sender():
     sent = []
     link = SimpleNamespace(attempt=lambda message, *_: sent.append(message))
-    with standing.continuing():
-        lone.attempt(link, an_ask(), "4711@web-1", 0.0, lambda *_: None)
+    with work_origin.continuing():
+        direct_sends.attempt(link, an_ask(), "4711@web-1", 0.0, lambda *_: None)
     (message,) = sent
     assert not message.continues
     command = decode_for_actor(SendMail, msgspec.msgpack.decode(message.data)[0][1])

@@ -14,7 +14,8 @@ from coterie.durable.caller.mailer import Call, Mailer
 from coterie.durable.encoding.outputs import mail_of
 from coterie.sdk.holder import HolderPorts
 from coterie.sdk.link.requests import Requests
-from coterie.state.commands import Done, encode_result
+from coterie.state.codec import encode_result
+from coterie.state.commands import Done
 from coterie.state.durable.commands import MAX_MAIL
 from coterie.state.durable.key_queries import KeyReport
 from coterie.state.durable.key_tables import Head

@@ -11,7 +11,7 @@ from coterie.durable.caller.mailer import MAX_GROUP, RETURN_TIME, Call, Mailer
 from coterie.durable.encoding.outputs import mail_of
 from coterie.sdk.holder import HolderPorts
 from coterie.state.commands import Declined
-from coterie.state.durable.commands import Output
+from coterie.state.durable.messages import Output
 from coterie.state.messages import AppliedBatch, StateRead
 
 

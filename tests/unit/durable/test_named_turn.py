@@ -7,26 +7,17 @@ import pytest
 from coterie.actors.messages import Applied
 from coterie.actors.runtime import LightFuture
 from coterie.durable.turns.asks import RUN, Asked, StepStart
+from coterie.durable.turns.batching import Effects
 from coterie.durable.turns.named_turn import NamedTurn
 from coterie.durable.turns.surroundings import Surroundings
 from coterie.durable.turns.suspects import Admission, at_once
-from coterie.durable.turns.turn import Effects
 from coterie.proto.record_batch import TIMER_HEADER
 from coterie.sdk.holder import HolderPorts
-from coterie.state.commands import Done, encode_result
-from coterie.state.durable.commands import (
-    SUSPICIOUS,
-    ActorRecord,
-    Ask,
-    Identity,
-    Mail,
-    Message,
-    Output,
-    Page,
-    Recorded,
-    Tick,
-    TimerChange,
-)
+from coterie.state.codec import encode_result
+from coterie.state.commands import Done
+from coterie.state.durable.journal_values import Departure, EventKind, JournalPage, PathEvent, Recorded, StoredPath
+from coterie.state.durable.messages import SUSPICIOUS, Ask, Identity, Mail, Message, Output, Page, Tick, TimerChange
+from coterie.state.durable.replies import ActorRecord
 from coterie.state.durable.timers import Timer
 from coterie.state.messages import DeliveryRules, StateRead
 from coterie.state.tables import pack
@@ -78,7 +69,7 @@ def test_a_tick_with_a_seed_waits_for_a_journal_only_if_it_has_one(has_journal):
     turn.succeeded(Effects())
     for _ in range(5):
         turn.flush()
-    assert (reads, turn.has_message) == ((["journal"], False) if has_journal else ([], True))
+    assert (reads, turn.has_message) == ((["adopted_journal"], False) if has_journal else ([], True))
 
 
 def test_no_message_is_a_suspect_while_on_start_goes_on_after_an_ask():
@@ -186,13 +177,14 @@ def run_suspect(waits, admit, journal=()):
         for _ in range(10):
             turn.flush()
 
+    events = [PathEvent(kind, each.id) for each in journal for kind in (EventKind.ASK, EventKind.ENDED)]
     pages = {
         "mail": Page([Message(9, 0, "", 1, 0.0, b"1", None)]),
-        "journal": list(journal),
+        "adopted_journal": JournalPage(list(journal), path=StoredPath(events, {}, {}, Departure(0), False, False)),
         "answers": {each.id: Output("reply", "", b"1") for each in journal},
     }
     ports = HolderPorts(lambda: 0.0, answer, lambda future, then: future.on_done(lambda: then(future)))
-    around = Surroundings("a", "n1", DeliveryRules(), ports, admit, has_format_11=lambda: True, has_format_13=lambda: False)
+    around = Surroundings("a", "n1", DeliveryRules(), ports, admit)
     turn = NamedTurn(around, ActorRecord("a", 5, fruitless=SUSPICIOUS, begun=(("", 1),)), 6)
     turn.begin()
     turn.succeeded(Effects())

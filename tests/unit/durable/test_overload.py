@@ -6,19 +6,21 @@ from random import Random
 import msgspec
 import pytest
 
-from coterie import DeadlineExceeded, Indeterminate, InvalidRequest, NoQuorum, Overloaded
+from coterie import DeadlineExceeded, Indeterminate, NoQuorum, Overloaded
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.futures import succeeded
 from coterie.durable.caller.mailer import Call, Mailer
 from coterie.durable.encoding.outputs import mail_of
-from coterie.proto.formats import FORMAT_11, FORMAT_12, NEWEST_FORMAT
+from coterie.proto.formats import NEWEST_FORMAT
 from coterie.proto.record_batch import KEY_HEADER
 from coterie.sdk.holder import HolderPorts
-from coterie.state.commands import Declined, Done, encode_result
+from coterie.state.codec import encode_result
+from coterie.state.commands import Declined, Done
 from coterie.state.durable import ask_queues
-from coterie.state.durable.commands import AskLimit, Mail, Output, SendMail
+from coterie.state.durable.commands import AskLimit, SendMail
 from coterie.state.durable.key_queries import KeyReport
-from coterie.state.durable.wire import decode_for_actor, format_for_actor
+from coterie.state.durable.messages import Mail, Output
+from coterie.state.durable.wire import decode_for_actor
 from coterie.state.messages import AppliedBatch, StateRead
 from coterie.state.tables import pack
 from tests.support.cores.keys import Replica
@@ -31,13 +33,12 @@ CAPACITY = 40  # calls a second
 class Site:
     """A class with keys, its worker, and the mailers of some processes."""
 
-    def __init__(self, senders=1, form=NEWEST_FORMAT, steps=1):
-        self.carts = Replica(form=form)
+    def __init__(self, senders=1, steps=1):
+        self.carts = Replica(form=NEWEST_FORMAT)
         self.carts.join("w", SLOTS)
         self.now = 0.0
         self.halted = set()  # the keys whose call doesn't return
         self.works = True
-        self.knows_queues = True
         self.commands = []
         self.handled = Counter()  # by ticket
         self.calls = []
@@ -57,10 +58,8 @@ class Site:
             self._polls.append((msgspec.msgpack.decode(message.data)[0], answer))
         elif message.op == "key":
             answer.set(pack(KeyReport()))
-        elif self.knows_queues:
-            answer.set(pack(ask_queues.answer(self.carts.state.actors, message.data)))
         else:
-            answer.fail(InvalidRequest("the shared state has no such query"))
+            answer.set(pack(ask_queues.answer(self.carts.state.actors, message.data)))
         return answer
 
     def send(self, key, timeout=2.0, asks=True, message_id=None):
@@ -230,14 +229,6 @@ def test_tells_repeats_and_patient_asks_pass_a_limit(keys):
     hasty = site.send(0, timeout=0.5)
     assert site.outcomes(calls) == {"answered": 2, "DeadlineExceeded": 1}
     assert isinstance(hasty.reply.error, Overloaded)
-
-
-@pytest.mark.parametrize("knows_queues", [True, False], ids=["mixed cluster", "node of 0.8.0"])
-def test_nothing_new_is_sent_before_format_12(knows_queues):
-    site = Site(form=FORMAT_11)
-    site.knows_queues = knows_queues
-    assert site.outcomes(site.offer(8, 3 * CAPACITY)).keys() == {"answered", "DeadlineExceeded"}
-    assert max(map(format_for_actor, site.commands)) < FORMAT_12
 
 
 def test_the_rule_counts_and_refuses_only_asks():

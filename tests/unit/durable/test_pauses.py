@@ -1,7 +1,5 @@
 """The pauses of messages that fail together spread over a known range."""
 
-import math
-
 import pytest
 
 from coterie.actors.host_process.thread_limit import most_threads
@@ -13,17 +11,15 @@ from coterie.state.messages import DeliveryRules
 @pytest.mark.parametrize(
     ("options", "attempt", "shortest", "longest"),
     [
-        (CallOptions(finish=True), 1, 0.75, 1.5),
-        (CallOptions(finish=True), 10**6, 300, 600),
-        (CallOptions(retries=math.inf, backoff=2), 3, 4, 8),
-        (CallOptions(finish=True, backoff=3600), 5, 1800, 3600),
-        (CallOptions(finish=True, max_backoff=10), 9, 5, 10),
-        (CallOptions(finish=True, max_backoff=3600), 99, 1800, 3600),
-        (CallOptions(), 5, 1.5, 2.25),
-        (CallOptions(retries=99, backoff=2), 3, 8, 12),
-        (CallOptions(retries=99, backoff=2), 50, 600, 600),
-        (CallOptions(retries=99, backoff=2, max_backoff=3), 50, 2, 3),
-        (CallOptions(retries=3, backoff=0), 2, 0, 0),
+        (CallOptions(), 1, 0.75, 1.5),
+        (CallOptions(), 10**6, 300, 600),
+        (CallOptions(backoff=2), 3, 4, 8),
+        (CallOptions(backoff=3600), 5, 1800, 3600),
+        (CallOptions(max_backoff=10), 9, 5, 10),
+        (CallOptions(max_backoff=3600), 99, 1800, 3600),
+        (CallOptions(backoff=0), 2, 0.001, 0.002),
+        (CallOptions(strict=False), 5, 12, 24),
+        (CallOptions(strict=False, backoff=2, max_backoff=3), 9, 1.5, 3),
     ],
 )
 def test_pauses_fill_their_range(options, attempt, shortest, longest):

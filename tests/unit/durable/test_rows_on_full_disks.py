@@ -7,11 +7,12 @@ import pytest
 
 from coterie import DiskFull
 from coterie.actors.runtime import LightFuture
+from coterie.durable.turns.batching import Effects
 from coterie.durable.turns.key_worker import KeyWorker, Terms
 from coterie.durable.turns.surroundings import Surroundings
-from coterie.durable.turns.turn import Effects
 from coterie.sdk.holder import HolderPorts
-from coterie.state.durable.commands import KEYS, RowChanges
+from coterie.state.durable.messages import KEYS
+from coterie.state.durable.row_values import RowChanges
 from coterie.state.durable.user_rows import number_id
 from coterie.state.messages import DeliveryRules, StateRead
 from coterie.state.tables import pack
@@ -54,7 +55,7 @@ def test_a_call_is_stored_only_if_it_frees_space(effects, left):
 
     now = 0.0
     ports = HolderPorts(lambda: now, ask, lambda answer, then: answer.on_done(lambda: then(answer)))
-    around = Surroundings("cart", "n1", DeliveryRules(), ports, has_format_13=lambda: True)
+    around = Surroundings("cart", "n1", DeliveryRules(), ports)
     worker = KeyWorker(around, Terms(KEYS + "w", carts.state.locks.holder(KEYS + "w").token, 1), lambda *_: False, lambda _: None)
     worker.flush()
     turn = worker.take()

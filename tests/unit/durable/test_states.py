@@ -14,7 +14,6 @@ from decimal import Decimal
 from ipaddress import IPv4Address
 from pathlib import Path
 from threading import Event
-from types import SimpleNamespace
 from typing import Any, Literal, NamedTuple, NotRequired, Required, TypedDict
 from zoneinfo import ZoneInfo
 
@@ -247,15 +246,11 @@ def test_a_reply_that_0_6_could_read_keeps_its_data():
         Classes(Plan).decode(*Classes(Plan).encode_reply(Plan(items=[Parcel()])))
 
 
-def test_a_state_is_stored_as_in_0_6_until_its_nodes_are_gone(caplog):
-    cluster = SimpleNamespace(has_format_10=False)
+def test_a_state_without_tags_opens_and_then_keeps_its_zone():
     codec = StateCodec(Plan)
-    memory = StateMemory(cluster)
     plan = Plan(datetime(2027, 3, 27, 9, tzinfo=LISBON))
-    assert codec.encode(plan, memory)[0] == payloads.encode(plan)
-    assert "state.due comes back with a fixed offset" in caplog.text
-    cluster.has_format_10 = True
-    assert codec.decode(codec.encode(plan, memory)[0]).due.tzinfo is LISBON
+    assert codec.load(payloads.encode(plan), pytest.fail) == plan
+    assert codec.decode(codec.encode(plan)[0]).due.tzinfo is LISBON
 
 
 def test_a_custom_zone_is_converted_with_one_warning(caplog):
@@ -421,8 +416,6 @@ def test_a_member_of_a_union_keeps_its_class_when_a_deploy_makes_another_alike()
     talk = [bot(text="hello", name="helper")]
     data, _ = StateCodec(list[user | bot]).encode(talk)
     assert StateCodec(list[named_user | bot]).load(data, pytest.fail) == talk
-    before_upgrade = StateMemory(SimpleNamespace(has_format_10=False))
-    assert StateCodec(list[user | bot]).encode(talk, before_upgrade)[0] == payloads.encode(talk)
 
 
 def test_a_stored_union_opens_after_a_deploy_adds_a_member():
@@ -515,7 +508,6 @@ class Open(pydantic.BaseModel, extra="allow"):
     pass
 
 
-@pytest.mark.parametrize("has_format_10", [False, True])
 @pytest.mark.parametrize(
     ("hint", "state"),
     [
@@ -538,10 +530,10 @@ class Open(pydantic.BaseModel, extra="allow"):
         (list[TypedDict("Row", {"$class": str}) | int], [{"$class": "Row"}]),
     ],
 )
-def test_a_key_of_the_application_that_looks_like_a_tag_is_data(hint, state, has_format_10):
+def test_a_key_of_the_application_that_looks_like_a_tag_is_data(hint, state):
     codec = StateCodec(hint)
     assert codec.load(payloads.encode(state), pytest.fail) == state
-    data, _ = codec.encode(state, StateMemory(SimpleNamespace(has_format_10=has_format_10)))
+    data, _ = codec.encode(state)
     assert codec.load(data, pytest.fail) == state
 
 

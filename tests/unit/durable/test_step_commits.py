@@ -1,108 +1,110 @@
-"""When a step that follows another one waits for a commit, and when it begins at once."""
+"""Which commits the steps of a call need, and what each commit contains."""
 
-import pytest
-
+from coterie import HandlerFailed, RejectRecord
 from coterie.actors.runtime import LightFuture
+from coterie.durable.encoding.failures import reply_for
 from coterie.durable.turns.asks import RUN, Answers, Asked, StepResult, StepStart
-from coterie.durable.turns.commits import BATCH_TIME
+from coterie.durable.turns.batching import Effects
 from coterie.durable.turns.key_turn import KeyTurn
 from coterie.durable.turns.surroundings import Surroundings
 from coterie.sdk.holder import HolderPorts
-from coterie.state.durable.commands import Ask, GrantedKey, Mail, Message, Output
+from coterie.state.durable.messages import Ask, Mail, Message, Output
+from coterie.state.durable.replies import GrantedKey
 from coterie.state.messages import DeliveryRules
 
 
-class Call:
-    """A call of a key, and the worker that stores its commits."""
+class Order:
+    """A message of a key, and a worker that commits when the call waits or the turn's time has come.
 
-    def __init__(self, has_format_12=True):
+    The test helpers store each result at once, so they can't count commits.
+    """
+
+    def __init__(self):
         self.now = 0.0
+        self.commits = []
         ports = HolderPorts(lambda: self.now, lambda request: LightFuture(), lambda future, then: None)
-        around = Surroundings("a", "n1", DeliveryRules(), ports, has_format_12=lambda: has_format_12)
+        around = Surroundings("order", "n1", DeliveryRules(), ports)
         messages = [Message(1, 0, "", 1, 0.0, b"1", None)]
         granted = GrantedKey(key="k", grant=1, token=1, version=0, state=None, state_bytes=0, messages=messages, failures=0)
-        self.turn = KeyTurn(around, Answers("a", ports), granted, self)
+        self.turn = KeyTurn(around, Answers("order", ports), granted, self)
         self.turn.take()
 
     def collect(self, turn):
         pass
 
     def follow(self, turn):
-        pass
+        if turn.may_resume:
+            turn.resume()
 
-    def commit(self, seconds=0.0):
-        commit, _ = self.turn.next_commit()
+    def spend(self, seconds):
         self.now += seconds
-        self.turn.stored(commit)
-        return commit
+        while self.turn.store_at <= self.now:
+            commit, self.batch = self.turn.next_commit()
+            self.commits.append(commit)
+            self.turn.stored(commit)
 
-    def begin(self, name, state=None):
+    def step(self, name):
         start = StepStart(name)
-        self.turn.ask(start, True, state)
-        return start
+        self.turn.ask(start, True)
+        self.spend(0)
+        assert start.reply.get(timeout=0) is RUN
+        self.spend(0.001)
+        result = StepResult(start)
+        self.turn.end_step(result, Output("reply", "", b"1"))
+        self.spend(0)
+        assert result.reply.done
 
-    def end(self, start):
-        self.turn.end_step(StepResult(start), Output("reply", "", b"1"))
-
-    def run_step(self, seconds=0.0):
-        start = self.begin("first")
-        assert not start.reply.done
-        self.commit(seconds)
-        self.end(start)
-        self.commit(seconds)
-
-
-@pytest.mark.parametrize(
-    ("commit", "pause", "at_once"),
-    [(0.001, 0, True), (0.5, 0.01, True), (0.001, 0.1, False), (2, 0, False)],
-    ids=["fast disk", "slow disk", "slow call", "late confirmation"],
-)
-def test_a_step_relies_only_on_a_fresh_commit(commit, pause, at_once):
-    call = Call()
-    call.run_step(commit)
-    call.now += pause
-    assert call.begin("second").reply.done == at_once
+    def place(self):
+        for name in ("reserve", "card", "ship"):
+            self.step(name)
+        self.turn.succeeded(Effects(b"1"))
+        self.spend(0)
+        assert self.commits[-1].handled == 1
+        return len(self.commits)
 
 
-def test_a_quick_step_begins_and_ends_in_one_commit():
-    call = Call()
-    call.run_step()
-    second = call.begin("second")
-    assert (second.reply.get(), call.turn.store_at) == (RUN, BATCH_TIME)  # by then, even a step that hangs is in the journal
-    call.end(second)
-    assert call.turn.store_at <= call.now
-    notes = call.commit().notes
-    assert (notes.started, notes.steps, [step for step, _ in notes.results]) == ([second.step], [], [second.step])
-    assert call.begin("third").reply.done
+def test_three_steps_take_four_commits():
+    assert Order().place() == 4
 
 
-def test_a_step_waits_while_older_nodes_remain():
-    call = Call(has_format_12=False)
-    call.run_step()
-    assert not call.begin("second").reply.done
+def test_a_step_begins_only_once_the_result_before_it_is_stored():
+    order = Order()
+    order.step("card")
+    second = StepStart("ship")
+    order.turn.ask(second, True)
+    assert not second.reply.done
+    order.spend(0)
+    notes = order.commits[-1].notes
+    assert ([step.name for step, _ in notes.results], notes.steps, second.reply.get(timeout=0)) == (["card"], [second.step], RUN)
 
 
 def test_a_step_waits_for_generated_defaults():
-    call = Call()
-    call.run_step()
-    assert not call.begin("second", state=b"{}").reply.done
+    order = Order()
+    start = StepStart("card")
+    order.turn.ask(start, True, state=b'{"id":7}')
+    assert not start.reply.done
+    order.spend(0)
+    assert ([commit.state for commit in order.commits], start.reply.get(timeout=0)) == ([b'{"id":7}'], RUN)
 
 
-def test_a_step_waits_until_an_earlier_error_is_final():
-    call = Call()
-    asked = Asked(Ask(id=b"", topic="", seq=0, actor="b", mail=Mail(b"1"), digest=b"d"))
-    call.turn.ask(asked, True)
-    first = call.begin("first")
-    call.commit()
-    asked.answer(Output("error", "", b"failed"))
-    call.end(first)
-    call.commit()
-    assert not call.begin("refund").reply.done
-    assert [got.ids for got in call.commit().notes.got if got.is_final] == [[asked.id]]
+def test_a_step_waits_until_an_earlier_refusal_is_final():
+    order = Order()
+    asked = Asked(Ask(id=b"", topic="", seq=0, actor="bank", mail=Mail(b"1"), digest=b"d"))
+    order.turn.ask(asked, True)
+    order.spend(0)
+    (sent,) = order.batch.begun
+    sent.answer(reply_for(RejectRecord("no")))
+    assert isinstance(asked.reply.error, HandlerFailed)
+    refund = StepStart("refund")
+    order.turn.ask(refund, True)
+    assert not refund.reply.done
+    order.spend(0)
+    assert [got.ids for got in order.commits[-1].notes.got if got.is_final] == [[asked.id]]
 
 
-def test_a_step_waits_if_a_replay_could_take_another_order():
-    call = Call()
-    call.begin("loses the race")
-    call.run_step()
-    assert not call.begin("pays the winner").reply.done
+def test_a_result_that_nothing_follows_commits_within_milliseconds():
+    order = Order()
+    order.step("card")
+    assert len(order.commits) == 1
+    order.spend(0.006)
+    assert [step.name for step, _ in order.commits[1].notes.results] == ["card"]

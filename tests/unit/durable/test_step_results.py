@@ -38,7 +38,7 @@ class Order(ClusterActor[None]):
 
 
 def test_an_inherited_method_gives_the_nested_class_of_each_object_and_keeps_no_object():
-    with LocalActor(Order, strict=True) as order:
+    with LocalActor(Order) as order:
         receipts = order.ask(Order.place)
     assert receipts == ["Bank.Receipt(cents=0)", "Bank.Receipt(cents=1)", "OtherBank.Receipt(cents=2)", "Bank.Receipt(cents=3)"]
     gc.collect()

@@ -18,7 +18,7 @@ from coterie import ClusterActor, RejectRecord
 from coterie.durable.definition import ActorClass
 from coterie.durable.encoding.methods import MethodCall, encode_content
 from coterie.durable.encoding.replies import replies_of, reply_decoder
-from coterie.state.durable.commands import Output
+from coterie.state.durable.messages import Output
 
 NOON = datetime(2027, 1, 1, 12, tzinfo=ZoneInfo("Europe/Lisbon"))
 

@@ -34,10 +34,10 @@ def test_the_warning_names_the_clocks_that_differ_from_most(ahead, expected):
     assert clocks.warning(clocks.offsets(ahead)).partition(", so ")[0] == expected
 
 
-@pytest.mark.parametrize(("leader", "expected"), [("c", "c"), ("old", "b"), ("go", "b"), ("", "b")])
+@pytest.mark.parametrize(("leader", "expected"), [("c", "c"), ("previous", "previous"), ("go", "b"), ("", "b")])
 def test_one_node_compares_whatever_leads(leader, expected):
-    members = [member("b"), member("c"), member("old", NEWEST_FORMAT - 1), member("go", 0)]
-    assert [name for name in "bc" if clocks.compares(name, leader, members)] == [expected]
+    members = [member("b"), member("c"), member("previous", NEWEST_FORMAT - 1), member("go", 0)]
+    assert [name for name in ("b", "c", "previous") if clocks.compares(name, leader, members)] == [expected]
 
 
 def test_members_that_cannot_tell_their_time_or_have_left_are_not_blamed(monkeypatch):
@@ -51,9 +51,9 @@ def test_members_that_cannot_tell_their_time_or_have_left_are_not_blamed(monkeyp
         return answer
 
     check = clocks.ClockCheck("a", call, lambda future, then: then(future), shown.append)
-    addresses = {name: name for name in ("a", "b", "c", "old", "refuses")}
+    addresses = {name: name for name in ("a", "b", "c", "refuses")}
     check.check(
-        Topology(leader_id="a", grpc_addr=addresses, live=frozenset(addresses), reads={"old": 4}, foreign=frozenset({"go"})),
+        Topology(leader_id="a", grpc_addr=addresses, live=frozenset(addresses), foreign=frozenset({"go"})),
         [member("a")],
         1.0,
     )

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 from coterie.actors.raft.messages import GetRaftView
 from coterie.actors.runtime import LightFuture
-from coterie.node.start import Components
+from coterie.node.departure import Departure
 
 
 def test_a_node_leaves_although_another_stopping_node_always_hands_the_leadership_back():
@@ -23,8 +23,8 @@ def test_a_node_leaves_although_another_stopping_node_always_hands_the_leadershi
         answer.set(True)
         return answer
 
-    node = Components.__new__(Components)
+    node = SimpleNamespace()
     node.config, node.raft, node.client = SimpleNamespace(node_id="n1"), SimpleNamespace(ask=ask), SimpleNamespace(leave=leave)
     node.peers = SimpleNamespace(topology=SimpleNamespace(heir=lambda voters: None, grpc_addr={"n2": "host2:1", "n3": "host3:1"}))
-    node._leave_quorum()
+    Departure(node)._leave_quorum()
     assert left == [("host3:1", "n1")]

@@ -4,10 +4,7 @@ import socket
 
 import pytest
 
-from coterie.actors.membership.messages import Member
-from coterie.actors.messages import RosterMember
-from coterie.actors.replication.messages import Topology
-from coterie.node.reachability import CONFIRM, VALID, Reachability, Report, Verdict, replaces_leader
+from coterie.node.reachability import CONFIRM, VALID, Reachability, Report, Verdict
 from coterie.transport.port_check import closed_ports
 from tests.support.cores.raft_cluster import RaftCluster
 
@@ -56,17 +53,6 @@ def test_the_verdict_ends_with_a_success_or_with_silence() -> None:
     assert reachability.verdict(set("abc"), CONFIRM + 1) == Verdict()
     reachability.take("b", CLOSED, CONFIRM + 2)
     assert reachability.verdict(set("abc"), CONFIRM + 2) == Verdict(suspect=True)
-
-
-@pytest.mark.parametrize(
-    ("older", "cut_off", "term", "acts"),
-    [("a", "bc", 7, "b"), ("ab", "bc", 7, "c"), ("", "bc", 7, ""), ("a", "bx", 7, ""), ("a", "bc", 6, "")],
-)
-def test_one_voter_replaces_an_older_leader(older: str, cut_off: str, term: int, acts: str) -> None:
-    voters = tuple(RosterMember(name, "", None) for name in "abc")
-    topology = Topology(term=7, leader_id="a", voters=voters, reads=dict.fromkeys(older, 8))
-    members = [Member(id=name, addr="", state="alive", meta={"cut_off": str(term)}) for name in cut_off]
-    assert [name for name in "abc" if replaces_leader(name, topology, members)] == list(acts)
 
 
 def test_the_port_of_a_paused_process_is_open() -> None:

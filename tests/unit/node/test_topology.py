@@ -12,6 +12,7 @@ from coterie.actors.membership.messages import Member, MembershipView
 from coterie.actors.messages import RosterMember
 from coterie.actors.quorum.topology import leader_by_gossip, own_meta, topology
 from coterie.actors.raft.messages import RaftView, ServerView
+from coterie.node.warnings import old_members
 
 
 def member(name: str, state: str = "alive", **meta: str) -> Member:
@@ -89,18 +90,21 @@ def test_any_claim_of_leadership_in_gossip_is_handled(claims: dict[str, str]) ->
 
 def test_only_a_leader_publishes_its_term_in_gossip() -> None:
     addresses = {"mgmt": "a:1", "http": "a:1", "grpc": "a:2", "raft": "a:3", "gossip": "a:4"}
-    assert own_meta(addresses, None) == {"mgmt": "a:1", "grpc": "a:2", "raft": "a:3", "reads": "14", "cache": "1"}
+    assert own_meta(addresses, None) == {"mgmt": "a:1", "grpc": "a:2", "raft": "a:3", "reads": "15", "cache": "1"}
     assert own_meta(addresses, 7)["leads"] == "7"
     assert own_meta(addresses | {"mgmt": "a:2"}, None)["http"] == "a:1", (
         "the HTTP address is published if the management address serves gRPC"
     )
 
 
-def test_a_member_lacks_the_cache_unless_it_says_otherwise_whatever_format_it_reads() -> None:
-    members = member("n1"), member("n2", reads="6", cache="1"), member("n3", reads="6"), member("n4", reads="5")
+def test_an_old_member_counts_while_it_lives_or_is_a_server() -> None:
+    members = member("n1", reads="15"), member("n2", reads="14"), member("n3", reads="13"), member("n4")
     gone = member("voter", "failed", reads="6"), member("other", "failed", reads="6")
     seen = topology("n1", raft("n1", "voter"), MembershipView((*members, *gone)))
-    assert (seen.without_cache, seen.lacking(6)) == ({"n3", "n4", "voter"}, {"n4"})
+    named = {name: refusal.partition(",")[0] for name, refusal in old_members(seen).items()}
+    assert named == {
+        name: f"the node {name} runs coterie {release}" for name, release in (("n3", "0.10.0"), ("n4", "0.1.0"), ("voter", "0.3.0"))
+    }
 
 
 def test_roster_consists_of_the_voters_with_their_gossip_metadata() -> None:

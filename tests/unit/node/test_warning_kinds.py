@@ -10,7 +10,7 @@ import pytest
 from coterie import ClusterStatus, WarningRecord
 from coterie.actors.management.access import shown_status
 from coterie.actors.management.requests import parse_status, status_document, status_json
-from coterie.actors.messages.status import warnings_of, with_warnings
+from coterie.actors.messages.status import with_warnings
 from coterie.cli.cluster import topics_document
 from coterie.cli.output import OK, REFUSED, status_code
 from coterie.node.ipc import codec
@@ -22,7 +22,7 @@ from coterie.transport.tokens import Role
 
 WELL = ClusterStatus(True, 1, "n1", "", ())
 ABOUT_WORK = ("task", "backlog_", "job_", "maps_", "store_", "limit_", "actor_", "more_of_work", "archive_differs")
-# Nodes before 0.9.0 treat each of these texts in another way.
+# Each of these texts resembles that of another kind.
 TEXTS = (
     "etwas stimmt nicht",
     "the job 'report' may hang",
@@ -83,24 +83,6 @@ def test_the_status_has_plain_texts_and_a_record_for_each() -> None:
     assert pickle.loads(pickle.dumps(warnings[1])).facts == warnings[1].facts
 
 
-@pytest.mark.parametrize(
-    ("text", "expected"),
-    [
-        ("no leader is known", ("no_leader", "cluster", "warning", "no leader is known", "", "", 1)),
-        ("jobs: 1,200 more warnings", ("earlier", "work", "warning", "jobs: 1,200 more warnings", "", "", 1200)),
-        ("my node reports: slow", ("earlier", "cluster", "warning", "my node reports: slow", "", "my node", 1)),
-        (TEXTS[2], ("node_restarted", "cluster", "notice", TEXTS[2], "", "", 1)),
-        (TEXTS[3], ("earlier", "cluster", "warning", f"the handler fails on 't': {HIDDEN}", TEXTS[3], "", 1)),
-        (TEXTS[4], ("earlier", "cluster", "warning", f"raft of n1 crashed (KeyError: {HIDDEN}) and has stopped", TEXTS[4], "", 1)),
-        (TEXTS[5], ("earlier", "work", "warning", f"the actor 'a' can't start; its error: {HIDDEN}", TEXTS[5], "", 1)),
-    ],
-)
-def test_the_text_of_an_older_node_gets_a_record(text: str, expected: tuple[object, ...]) -> None:
-    (warning,) = warnings_of(ClusterStatus(True, 1, "n1", "", (), (text,)))
-    assert (warning, warning.facts) == (text, expected)
-
-
-def test_a_restart_that_an_older_leader_lists_as_a_warning_changes_no_exit_code() -> None:
-    text = "my node reports: the node my node has restarted because its process 7 was killed"  # an id with a space
-    document = status_document(ClusterStatus(True, 1, "n1", "", (), (text,)))
-    assert (status_code(document), status_code(document, work=False)) == (OK, OK)
+def test_a_warning_of_go_cluster_counts_although_it_has_no_record() -> None:
+    document = {"Healthy": True, "LeaderID": "n1", "Warnings": ["the job of a voter has ended"]}
+    assert (status_code(document), status_code(document, work=False)) == (REFUSED, REFUSED)

@@ -7,7 +7,7 @@ import pytest
 from coterie.actors.errors import UNFIT, Indeterminate, NoQuorum, Overloaded
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.outage import Outage
-from coterie.durable.caller import held
+from coterie.durable.caller import deferred_tells
 from coterie.sdk.link.connector import Connector, Writer
 from coterie.sdk.shared.keeper import Locks
 from coterie.sdk.shared.timed_locks import TimedLocks
@@ -76,9 +76,11 @@ def test_writes_fail_at_once_after_an_unknown_outcome_only_in_an_outage(error, i
 def test_the_tells_of_a_commit_share_one_wait_for_a_busy_cluster(reason, sends_rest):
     error = Overloaded("not sent", reason=reason)
     sent = []
-    tells = [held.HeldTell("till", "", "add", None, lambda: sent.append(1) or failed(error)) for _ in range(held.WINDOW + 1)]
+    tells = [
+        deferred_tells.HeldTell("till", "", "add", None, lambda: sent.append(1) or failed(error)) for _ in range(deferred_tells.WINDOW + 1)
+    ]
     for tell in tells:
         tell.wanted = lambda: True
-    held.release(tells)
-    assert len(sent) == held.WINDOW + sends_rest
+    deferred_tells.release(tells)
+    assert len(sent) == deferred_tells.WINDOW + sends_rest
     assert {tell.error for tell in tells} == {error}

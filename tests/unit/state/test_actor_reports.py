@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from coterie.actors.management.requests import status_document
+from coterie.actors.messages import ClusterStatus
+from coterie.actors.messages.status import with_warnings
 from coterie.cli.output import OK, REFUSED, status_code
-from coterie.state.durable.commands import ActorRecord
+from coterie.state.durable.replies import ActorRecord
 from coterie.state.durable.reports import ActorFacts, ActorMonitor, ActorReport, AskFacts, Hosts, KeyFacts, OldestGrant, backlog_of
 from coterie.state.locks import LockRequest
 
@@ -46,7 +49,7 @@ def test_a_gap_stays_after_its_warning() -> None:
 def test_warnings_are_limited_and_block_no_deploy() -> None:
     warnings = report(ActorMonitor(), 0, names=50, condition="hung").warnings
     assert warnings[20:] == ("actors: 30 more warnings; see `coterie actors`",)
-    status = {"LeaderID": "n1", "Healthy": True, "Warnings": warnings}
+    status = status_document(with_warnings(ClusterStatus(True, 1, "n1", "", (), ()), warnings))
     assert (status_code(status), status_code(status, work=False)) == (REFUSED, OK)
 
 

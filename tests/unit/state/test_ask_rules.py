@@ -5,7 +5,8 @@ import pytest
 from coterie.proto.record_batch import KEY_HEADER
 from coterie.state.commands import Done
 from coterie.state.durable.asks import Party
-from coterie.state.durable.commands import DEADLOCK, Ask, DeleteActor, Mail, Output, RegisterActor
+from coterie.state.durable.commands import DeleteActor, RegisterActor
+from coterie.state.durable.messages import DEADLOCK, Ask, Mail, Output
 from coterie.state.tables import text_key
 from tests.support.cores.keys import Replica
 

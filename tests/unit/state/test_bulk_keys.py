@@ -12,7 +12,8 @@ from coterie.node.operations.key_lines import read_any_line, read_line, read_usu
 from coterie.proto.formats import FORMAT_11, FORMAT_13, NEWEST_FORMAT
 from coterie.proto.record_batch import CLASS_HEADER
 from coterie.state.durable import key_queries
-from coterie.state.durable.commands import MAX_DATA, ChangeKey, TimerChange
+from coterie.state.durable.commands import ChangeKey
+from coterie.state.durable.messages import MAX_DATA, TimerChange
 from coterie.state.durable.repairs import ImportedKey, ImportKeys
 from coterie.transport.json_text import compact_json
 from tests.support.cores.keys import START, Replica, timer

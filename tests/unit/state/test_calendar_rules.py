@@ -8,7 +8,9 @@ import pytest
 from coterie import ClusterActor, InvalidRequest
 from coterie.durable.turns.calendar import first_plan, next_plan, time_of
 from coterie.proto.record_batch import CRON_HEADER, PLAN_HEADER, UNPLANNED_HEADER
-from coterie.state.durable.commands import Notes, ReviewActors, TimerChange, calendar_digest
+from coterie.state.durable.commands import ReviewActors
+from coterie.state.durable.journal_values import Notes
+from coterie.state.durable.messages import TimerChange, calendar_digest
 from coterie.state.durable.repairs import ChangeLetters, RingTimers, SkipMessage
 from coterie.state.jobs import schedules
 from coterie.testing import LocalActor

@@ -7,7 +7,8 @@ import pytest
 from coterie.proto.formats import FORMAT_10, NEWEST_FORMAT
 from coterie.proto.record_batch import CLASS_HEADER
 from coterie.state.durable.calls import MAX_COUNTED, ReportCalls, Tally
-from coterie.state.durable.commands import BEGIN_FORMAT, KEYS, ChangeKey, ReviewActors, TimerChange
+from coterie.state.durable.commands import BEGIN_FORMAT, ChangeKey, ReviewActors
+from coterie.state.durable.messages import KEYS, TimerChange
 from coterie.state.durable.repairs import PauseActor
 from coterie.state.durable.reports import ActorMonitor, backlog_of, facts_of
 from tests.support.cores.keys import Replica

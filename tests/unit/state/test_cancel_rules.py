@@ -5,7 +5,8 @@ import pytest
 from coterie.proto.formats import FORMAT_13
 from coterie.state.commands import Acquire, BreakLock, Done
 from coterie.state.durable.cancels import cancels_for
-from coterie.state.durable.commands import KEYS, Output, SendMail, StoredRetry
+from coterie.state.durable.commands import SendMail
+from coterie.state.durable.messages import KEYS, Output, StoredRetry
 from coterie.state.durable.repairs import CancelMessage, id_of_message
 from coterie.state.durable.tombstones import PASSED
 from tests.support.cores.journals import ADA, BOB, TILL, Calls, left_in, mail_for

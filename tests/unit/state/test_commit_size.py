@@ -7,7 +7,7 @@ import pytest
 
 from coterie.actors.buffer.contract import BufferWrite, NewState, StateHead
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
-from coterie.actors.disk.lmdb_env import Identity
+from coterie.actors.disk.lmdb_format import Identity
 from coterie.proto.command import STATE_TOPIC
 from coterie.state.commits import CommitSize
 

@@ -8,9 +8,11 @@ from coterie.proto.formats import FORMATS, NEWEST_FORMAT, VERSIONS
 from coterie.state import commands
 from coterie.state.declarations import DECLARED, Effect, declare
 from coterie.state.durable.commands import BEGIN_FORMAT
+from coterie.state.limits import SetLimits
 from coterie.state.messages import format_of
 from coterie.state.state import SharedState
 from coterie.transport.tokens import Role
+from tools.earlier_formats import encode_in_earliest_format
 
 
 class Forgotten(NamedTuple):
@@ -51,7 +53,7 @@ def test_the_formats_have_no_gap_and_each_later_one_has_its_own_version():
 @pytest.mark.parametrize("form", BEGIN_FORMAT)
 def test_a_format_that_has_begun_outlasts_a_snapshot(form):
     state = SharedState()
-    state.apply(1, *commands.encode(commands.SetLimits()))
-    op, data = commands.encode(BEGIN_FORMAT[form]())
+    state.apply(1, *encode_in_earliest_format(SetLimits()))
+    op, data = encode_in_earliest_format(BEGIN_FORMAT[form]())
     state.apply(2, op, data)
     assert (op, format_of(data), SharedState.restored(state.snapshot()).format) == (f"begin_format_{form}", form, form)

@@ -8,7 +8,8 @@ import json
 
 import pytest
 
-from coterie.state.commands import EndProcess, encode
+from coterie.state.codec import encode
+from coterie.state.commands import EndProcess
 from coterie.state.state import SharedState
 from coterie.state.tasks.commands import ENDED, AdvanceTasks, ChangeTasks, EndAttempt, SetTaskPolicy, Work
 from tools import make_format_7_digests as format_7

@@ -4,8 +4,9 @@ import pytest
 
 from coterie.proto.formats import FORMAT_11, NEWEST_FORMAT
 from coterie.proto.record_batch import KEY_HEADER
-from coterie.state.durable.commands import Mail, Output, ReviewActors, SendMail
+from coterie.state.durable.commands import ReviewActors, SendMail
 from coterie.state.durable.journals import DISMISSED_TIME
+from coterie.state.durable.messages import Mail, Output
 from coterie.state.durable.receipts import ID_KEEP
 from coterie.state.durable.repairs import ChangeLetters
 from tests.support.cores.journals import ADA, TILL, Calls, left_in

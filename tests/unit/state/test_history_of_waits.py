@@ -6,9 +6,10 @@ from coterie.cli.actor_tables import record_view
 from coterie.node.operations.actors_api import outcome_document
 from coterie.node.operations.shown_history import history_document
 from coterie.state.durable import history_queries, key_queries
-from coterie.state.durable.commands import KEPT_STEPS, ChangeKey, EventKind, MarkKind, Target
+from coterie.state.durable.commands import ChangeKey
 from coterie.state.durable.history_queries import HistoryQuery
 from coterie.state.durable.history_tables import DRAFTS, Draft
+from coterie.state.durable.journal_values import KEPT_STEPS, EventKind, MarkKind, Target
 from coterie.state.durable.repairs import ChangeLetters, EraseTraces, SkipMessage
 from coterie.state.tables import pack, text_key, unpack
 from tests.support.cores.journals import ADA, BOB, TILL

@@ -6,8 +6,9 @@ import pytest
 
 from coterie.actors.runtime.futures import succeeded
 from coterie.state.commands import Counted, Done, Stepped
-from coterie.state.durable import history_queries, table
-from coterie.state.durable.commands import KEPT_STEPS, DeleteActor, ExpireRows, Notes, Run, Step
+from coterie.state.durable import deletion, history_queries
+from coterie.state.durable.commands import DeleteActor, ExpireRows
+from coterie.state.durable.journal_values import KEPT_STEPS, Notes, Run, Step
 from coterie.state.durable.operations import AWAITS_OUTBOX
 from coterie.state.durable.repairs import EraseMentions, EraseTraces
 from coterie.state.durable.upkeep import TimerFiring
@@ -115,7 +116,7 @@ def test_an_erasure_takes_steps_and_a_deleted_class_leaves_nothing(carts):
 
 @pytest.mark.parametrize("letters", [b"yd", b"yi", b"yr", b"ys"])
 def test_a_lost_row_of_a_history_changes_no_other_decision(letters, monkeypatch):
-    monkeypatch.setattr(table, "DELETE_STEP", 2)
+    monkeypatch.setattr(deletion, "DELETE_STEP", 2)
     intact, damaged = replicas = Recording("restart"), Recording("restart")
     for carts in replicas:
         carts.finish(*"abc", findings=("twice",))

@@ -4,14 +4,14 @@ import pytest
 
 from coterie.actors.management.access import shown_status
 from coterie.actors.messages import ClusterStatus
+from coterie.actors.messages.status import with_warnings
 from coterie.state.durable import key_queries
-from coterie.state.durable.commands import SAME_NAMES, Notes
-from coterie.state.durable.repairs import ChangeLetters
+from coterie.state.durable.journal_values import SAME_NAMES, Notes
 from coterie.state.durable.reports import ActorMonitor, backlog_of, facts_of
 from coterie.state.tables import pack
 from coterie.transport.tokens import Role
 from tests.support.cores.journals import ADA, BOB, TILL, Calls
-from tests.support.cores.keys import OF_0_7, START, Replica
+from tests.support.cores.keys import START, Replica
 
 
 def warnings(calls, after):
@@ -49,7 +49,7 @@ def test_an_unused_outcome_warns_for_a_while_and_only_operators_see_its_step():
     calls = Calls(Replica())
     public = "buy() has ended without the outcome of the ask of add() to the actor 'bank'"
     calls.commit(TILL, notes=Notes(unused=f"{public}, the step 'mail ada', the step 'mail bob'"))
-    status = ClusterStatus(True, 1, "n1", "", (), warnings(calls, 899))
+    status = with_warnings(ClusterStatus(True, 1, "n1", "", (), ()), warnings(calls, 899))
     (hidden,) = shown_status(status, Role.READ).warnings
     assert public in hidden and SAME_NAMES in hidden and "mail" not in hidden
     assert "'mail ada'" in shown_status(status, Role.OPERATE).warnings[0]
@@ -66,26 +66,10 @@ def test_an_unused_outcome_warns_for_a_while_and_only_operators_see_its_step():
 def test_a_changed_order_and_a_deadlock_warn_with_their_own_risk(note, risk):
     calls = Calls(Replica())
     calls.commit(TILL, notes=Notes(unused=note))
-    status = ClusterStatus(True, 1, "n1", "", (), warnings(calls, 1))
+    status = with_warnings(ClusterStatus(True, 1, "n1", "", (), ()), warnings(calls, 1))
     (hidden,) = shown_status(status, Role.READ).warnings
     assert risk in hidden and SAME_NAMES not in hidden and "mail" not in hidden
     assert note in shown_status(status, Role.OPERATE).warnings[0]
-
-
-@pytest.mark.parametrize("is_requeued", [False, True])
-def test_a_named_actor_says_that_it_waits_for_a_newer_process(is_requeued):
-    calls = Calls(Replica())
-    calls.send(TILL)
-    calls.step(TILL, "charge", b"paid")
-    if is_requeued:
-        calls.give_up(TILL)
-        calls.carts.do(ChangeLetters("till", "requeue", 1))
-    assert warnings(calls, 1) == ()
-    calls.options = OF_0_7
-    calls.commit(TILL)
-    assert calls.actors.mail("till", 0).messages == []
-    (warning,) = warnings(calls, 60)
-    assert "version 0.7.0" in warning and "upgrade" in warning
 
 
 def test_the_list_of_outcomes_is_bounded(monkeypatch):

@@ -9,21 +9,10 @@ from coterie.proto.formats import FORMAT_10, FORMAT_12, NEWEST_FORMAT
 from coterie.proto.record_batch import IDENTITY_HEADER
 from coterie.state.commands import BreakLock, Counted
 from coterie.state.durable.asks import Party
-from coterie.state.durable.commands import (
-    BEGIN_FORMAT,
-    Ask,
-    ChangeKey,
-    DeleteActor,
-    DismissLetters,
-    Got,
-    Identity,
-    Notes,
-    Output,
-    ReviewActors,
-    SentOutbox,
-    Step,
-)
+from coterie.state.durable.commands import BEGIN_FORMAT, ChangeKey, DeleteActor, DismissLetters, ReviewActors, SentOutbox
+from coterie.state.durable.journal_values import Got, Notes, Step
 from coterie.state.durable.journals import DISMISSED_TIME
+from coterie.state.durable.messages import Ask, Identity, Output
 from coterie.state.durable.repairs import ChangeLetters, EraseTraces, RetryActor, SkipMessage
 from coterie.state.state import SharedState
 from coterie.state.tables import text_key

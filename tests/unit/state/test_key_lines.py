@@ -4,9 +4,10 @@ import pytest
 
 from coterie.proto.formats import FORMAT_11, FORMAT_12, FORMAT_13, NEWEST_FORMAT
 from coterie.proto.record_batch import CLASS_HEADER, KEY_HEADER
-from coterie.state.durable.commands import BEGIN_FORMAT, Ask, Mail, SendMail
+from coterie.state.durable.commands import BEGIN_FORMAT, SendMail
 from coterie.state.durable.grants import MAX_PASSED
 from coterie.state.durable.key_tables import HEADS
+from coterie.state.durable.messages import Ask, Mail
 from coterie.state.tables import text_key, unpack
 from tests.support.cores.keys import Replica, timer
 

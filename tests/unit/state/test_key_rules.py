@@ -6,24 +6,9 @@ import pytest
 
 from coterie.proto.record_batch import KEY_HEADER
 from coterie.state.commands import NOTHING, Acquire, Counted, Declined, Done, EndProcess, Refused, SkipRevisions, Taken
-from coterie.state.durable.commands import (
-    KEYS,
-    Attempt,
-    ChangeKey,
-    Checkpoint,
-    DeleteActor,
-    KeyCommit,
-    KeyCommits,
-    Mail,
-    Output,
-    RecallKeys,
-    RegisterActor,
-    SendMail,
-    TimerChange,
-    seq_of,
-    size_of,
-)
+from coterie.state.durable.commands import ChangeKey, Checkpoint, DeleteActor, KeyCommit, KeyCommits, RecallKeys, RegisterActor, SendMail
 from coterie.state.durable.keys import DELETE_STEP
+from coterie.state.durable.messages import KEYS, Attempt, Mail, Output, TimerChange, seq_of, size_of
 from coterie.state.positions import PREFIX
 from coterie.state.state import SharedState
 from tests.support.cores.keys import START, Replica, timer

@@ -1,7 +1,6 @@
 """Accepted work is stored once, however late its node learns the outcome."""
 
 import contextlib
-from types import SimpleNamespace
 
 import pytest
 
@@ -11,10 +10,11 @@ from coterie.actors.messages import Published
 from coterie.proto.command import encode_command
 from coterie.queues import Pipeline, Queue, continuing
 from coterie.sdk.accepted import awaiting_outcomes
-from coterie.state.commands import PutKey, encode
+from coterie.state.commands import PutKey
 from coterie.state.limits import SetLimits
 from coterie.state.tasks.commands import Enqueue
 from tests.support.cores.state_cores import Driven
+from tools.earlier_formats import encode_in_earliest_format
 
 ROWS = 256
 WARNING = "may run twice"
@@ -63,7 +63,10 @@ class Outage:
         return answer.get(timeout=0) if block else answer
 
     def recover(self):
-        others = [encode_command(*encode(PutKey("m", "k", b"1")), b"origin-2", 0, f"s{number}", 1) for number in range(self.others)]
+        others = [
+            encode_command(*encode_in_earliest_format(PutKey("m", "k", b"1")), b"origin-2", 0, f"s{number}", 1)
+            for number in range(self.others)
+        ]
         current = self.node if self.recovery == "replay" else started(self.limits)
         current.core.apply(self.log + others)
         if self.recovery == "snapshot":
@@ -129,17 +132,3 @@ def test_a_refused_question_says_nothing_about_the_first_attempt():
             return attempt()
 
     assert Absent("committed", "restart", 10).put() == 1
-
-
-def test_a_node_that_gives_no_reason_does_not_block_the_task_for_ever(caplog, monkeypatch):
-    class Old(Outage):
-        def ask(self, message, block=True):
-            try:
-                return super().ask(message, block)
-            except Indeterminate as error:
-                raise Indeterminate(str(error)) from None
-
-    outage = Old("lost", "snapshot", 2 * ROWS)
-    monkeypatch.setattr("coterie.sdk.accepted.time", SimpleNamespace(monotonic=outage.node.now))
-    assert outage.put() == 1
-    assert caplog.text.count(WARNING) == 1

@@ -8,18 +8,11 @@ from coterie.proto.dead_letter import LETTER_ID, letter_headers
 from coterie.proto.erasure import erasure_headers, owners_of
 from coterie.proto.formats import FORMAT_11
 from coterie.proto.record_batch import ERASES_HEADER, KEY_HEADER
-from coterie.state.commands import Conflict, Counted, Declined, Progress, Refused, encode, encode_result
-from coterie.state.durable.commands import (
-    MAILBOX,
-    ChangeKey,
-    DeleteActor,
-    Identity,
-    Output,
-    RegisterActor,
-    SentOutbox,
-    TimerChange,
-)
+from coterie.state.codec import encode_result
+from coterie.state.commands import Conflict, Counted, Declined, Progress, Refused
+from coterie.state.durable.commands import ChangeKey, DeleteActor, RegisterActor, SentOutbox
 from coterie.state.durable.journals import DISMISSED_TIME
+from coterie.state.durable.messages import MAILBOX, Identity, Output, TimerChange
 from coterie.state.durable.repairs import (
     ChangeLetters,
     CorrectState,
@@ -36,6 +29,7 @@ from coterie.state.durable.repairs import (
 )
 from tests.support.cores.journals import ADA, BOB, TILL, Calls, left_in
 from tests.support.cores.keys import OF_0_7, Replica, timer
+from tools.earlier_formats import encode_in_earliest_format
 
 PARTIES = pytest.mark.parametrize("party", [ADA, TILL], ids=["key", "named"])
 ALL = 1 << 62
@@ -255,8 +249,8 @@ def test_a_skip_in_format_11_keeps_the_bytes_of_its_command_and_its_result():
     calls = Calls(Replica("snapshot", FORMAT_11))
     calls.send(ADA)
     calls.step(ADA, "charge", b"receipt")
-    assert msgspec.msgpack.decode(encode(SkipMessage(*ADA))[1]) == [7, msgspec.msgpack.encode(ADA)]
-    assert msgspec.msgpack.decode(encode(SkipMessage(*ADA, "1-1"))[1])[0] == 8
+    assert msgspec.msgpack.decode(encode_in_earliest_format(SkipMessage(*ADA))[1]) == [7, msgspec.msgpack.encode(ADA)]
+    assert msgspec.msgpack.decode(encode_in_earliest_format(SkipMessage(*ADA, "1-1"))[1])[0] == 8
     assert msgspec.msgpack.decode(encode_result(calls.carts.do(SkipMessage(*ADA)))) == [9, {"letter": 1}, None, "buy()"]
 
 

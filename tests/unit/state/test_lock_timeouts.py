@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from coterie.actors.errors import InvalidRequest
 from coterie.actors.replication.messages import Topology
-from coterie.state.commands import NOTHING, Acquire, AcquireTimed, ExpireLock, ExtendLock, Granted
-from coterie.state.messages import BatchOfFormat8, ProcessStarted, request
-from coterie.state.ownership import CLAIM_WITHIN, TIMED_TTL
+from coterie.state.commands import NOTHING, Acquire, AcquireTimed, ExpireLock, ExtendLock
+from coterie.state.messages import ProcessStarted
 from coterie.state.state import SharedState
 from tests.support.cores.state_cores import Driven
 
@@ -53,31 +51,3 @@ def test_the_next_leader_continues_the_timeout_from_a_snapshot(leader):
     successor.core.restore(leader.state.index, SharedState.restored(leader.state.snapshot()), leader.core.sessions)
     successor.ask(Topology(term=2, leader_id="n1", leads=True))
     assert [holder_after(successor, 19.99), holder_after(successor, 5)] == [1, None]
-
-
-def test_a_timeout_is_refused_until_the_last_node_is_upgraded(leader):
-    assert type(request(timed(1, 5))) is BatchOfFormat8, "a node of version 0.4.0 must refuse it too"
-    leader.ask(Topology(term=1, leader_id="n1", leads=True, reads={"n3": 7}))
-    with pytest.raises(InvalidRequest, match=r"locks with a timeout \(n3\); nothing was changed"):
-        leader.do(timed(1, 5))
-    assert not leader.proposed
-    leader.ask(Topology(term=1, leader_id="n1", leads=True))
-    assert isinstance(leader.do(timed(1, 5)), Granted)
-
-
-def waiter(node, number, ttl=TIMED_TTL):
-    return AcquireTimed("l", node, "p", number, ttl, True, 0, CLAIM_WITHIN)
-
-
-def test_the_waiters_of_a_vanished_host_delay_a_lock_only_once(leader):
-    leader.do(timed(1, 20))
-    leader.apply(*(waiter("n2", number) for number in range(2, 8)), waiter("n1", 8))
-    assert [holder_after(leader, seconds) for seconds in (24.9, 2)] == [2, 8]
-    leader.apply(waiter("n2", 9))  # the host is back
-    assert holder_after(leader, 7) == 9
-
-
-def test_a_missed_turn_does_not_shorten_a_lock_on_which_somebody_relies(leader):
-    leader.do(timed(1, 1))
-    leader.apply(waiter("n1", 2), waiter("n1", 3, ttl=10.0))  # as version 0.5.0 asks
-    assert holder_after(leader, 9) == 3

@@ -12,8 +12,9 @@ from coterie.actors.messages import Applied
 from coterie.actors.runtime import LightFuture, run_in_thread
 from coterie.sdk.shared.keeper import Locks
 from coterie.sdk.shared.timed_locks import TimedLocks
-from coterie.state import standing
-from coterie.state.commands import Acquire, Release, decode, encode_result
+from coterie.state import work_origin
+from coterie.state.codec import decode, encode_result
+from coterie.state.commands import Acquire, Release
 from coterie.state.locks import LockTable
 from coterie.state.messages import StateCommand, StateRead
 from coterie.state.ownership import Ownership
@@ -75,7 +76,7 @@ def locks(node):
 
 @pytest.fixture
 def in_task(monkeypatch):
-    monkeypatch.setattr(standing, "IN_TASK", [lambda: True])
+    monkeypatch.setattr(work_origin, "IN_TASK", [lambda: True])
 
 
 @pytest.mark.parametrize("refusal", REFUSALS)

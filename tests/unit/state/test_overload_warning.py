@@ -6,7 +6,7 @@ import copy
 
 import pytest
 
-from coterie.state.durable.commands import ActorRecord
+from coterie.state.durable.replies import ActorRecord
 from coterie.state.durable.reports import ActorFacts, ActorMonitor, AskFacts, KeyFacts, OldestGrant, backlog_of
 from coterie.state.locks import LockRequest
 

@@ -12,39 +12,36 @@ from coterie.actors.runtime import LightFuture
 from coterie.node.operations import actor_calls, shown_paths
 from coterie.node.operations.audit import log_act
 from coterie.proto.formats import FORMAT_11, FORMAT_13, FORMAT_14, VERSIONS
-from coterie.state.commands import Acquire, BreakLock, Declined, Done, Progress, Refused, Taken, decode, encode
+from coterie.state.codec import decode
+from coterie.state.commands import Acquire, BreakLock, Declined, Done, Progress, Refused, Taken
 from coterie.state.durable import history_queries, key_queries, path_queries
 from coterie.state.durable.asks import Party
-from coterie.state.durable.commands import (
+from coterie.state.durable.commands import ChangeKey, Checkpoint, KeyCommit, KeyCommits
+from coterie.state.durable.history_queries import HistoryQuery
+from coterie.state.durable.journal_values import (
     MAX_SHOWN_EVENTS,
-    NEEDS_STRICT,
-    ChangeKey,
-    Checkpoint,
     Departure,
     EventKind,
-    KeyCommit,
-    KeyCommits,
     Mark,
     MarkKind,
     Notes,
-    Output,
     PathEvent,
     PathNote,
     Run,
-    StoredRetry,
     Tries,
-    decode_journal_page,
 )
-from coterie.state.durable.history_queries import HistoryQuery
+from coterie.state.durable.messages import NEEDS_STRICT, Output, StoredRetry
 from coterie.state.durable.node import ActorReads
 from coterie.state.durable.paths import failure_id
 from coterie.state.durable.repairs import AcceptPath, ChangeLetters, SkipMessage
+from coterie.state.durable.replies import decode_journal_page
 from coterie.state.messages import request
 from coterie.state.state import SharedState
 from coterie.state.tables import pack, text_key
 from tests.support.cores.journals import ADA, BOB, TILL, left_in
 from tests.support.cores.keys import Replica
 from tests.support.cores.paths import StrictCalls, step
+from tools.earlier_formats import encode_in_earliest_format
 
 EVE = Party("cart", "eve")
 LOCK = "coterie.on/till"
@@ -154,7 +151,7 @@ def test_a_wrong_address_is_refused(calls, party, text):
 
 def test_a_command_with_an_invalid_place_is_not_decoded():
     with pytest.raises(InvalidRequest):
-        decode(*encode(AcceptPath("cart", "0" * 12, after="zz")))
+        decode(*encode_in_earliest_format(AcceptPath("cart", "0" * 12, after="zz")))
 
 
 # -- accept -----------------------------------------------------------------------------------------------------------------------------
@@ -389,9 +386,9 @@ def test_only_a_commit_with_a_path_needs_format_14(notes, form):
         Checkpoint("till", 1, 1, None, 0, {}, {}, [], "letters", notes=notes),
         KeyCommits("cart", "lock", 1, 1, [plain, plain._replace(notes=notes)], "letters"),
     ):
-        op, data = encode(command)
+        op, data = encode_in_earliest_format(command)
         assert (msgspec.msgpack.decode(data)[0], decode(op, data)) == (VERSIONS[form], command)
-    assert msgspec.msgpack.decode(encode(AcceptPath("cart", "0" * 12))[1])[0] == VERSIONS[FORMAT_14]
+    assert msgspec.msgpack.decode(encode_in_earliest_format(AcceptPath("cart", "0" * 12))[1])[0] == VERSIONS[FORMAT_14]
 
 
 def test_a_snapshot_keeps_all_parts_of_a_path():

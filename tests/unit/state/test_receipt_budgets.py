@@ -7,7 +7,8 @@ import pytest
 
 from coterie.proto.formats import FORMAT_11, NEWEST_FORMAT
 from coterie.proto.record_batch import KEY_HEADER
-from coterie.state.durable.commands import BEGIN_FORMAT, ID_MARGIN, ID_TIME, ExpireRows, Mail, Output, SendMail
+from coterie.state.durable.commands import BEGIN_FORMAT, ExpireRows, SendMail
+from coterie.state.durable.messages import ID_MARGIN, ID_TIME, Mail, Output
 from coterie.state.durable.repairs import EraseTraces
 from coterie.state.limit_warnings import evicted_replies
 from tests.support.cores.keys import Replica

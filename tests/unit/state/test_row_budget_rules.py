@@ -1,7 +1,7 @@
 """The budget for rows while workers come and go."""
 
 from coterie.state.commands import Declined, Done
-from coterie.state.durable.commands import RowChanges
+from coterie.state.durable.row_values import RowChanges
 from tests.support.cores.keys import Replica
 
 

@@ -3,9 +3,10 @@
 import pytest
 
 from coterie.state.commands import Counted, Done, Refused
-from coterie.state.durable.commands import DeleteActor, ExpireRows, ReviewActors, RowChanges
+from coterie.state.durable.commands import DeleteActor, ExpireRows, ReviewActors
 from coterie.state.durable.keys import DELETE_STEP
 from coterie.state.durable.repairs import EraseRows, ImportedKey, ImportedShelf, ImportKeys, StageRows
+from coterie.state.durable.row_values import RowChanges
 from coterie.state.durable.user_rows import STAGED_FOR, number_id
 from tests.support.cores.keys import Replica
 

@@ -7,26 +7,18 @@ import pytest
 from coterie.proto.command import encode_command
 from coterie.proto.formats import FORMAT_10, NEWEST_FORMAT
 from coterie.proto.record_batch import CLASS_HEADER, KEY_HEADER
-from coterie.state.commands import Acquire, Declined, Done, encode, encode_result
+from coterie.state.codec import encode_result
+from coterie.state.commands import Acquire, Declined, Done
 from coterie.state.durable.asks import Party
-from coterie.state.durable.commands import (
-    BEGIN_FORMAT,
-    LARGE_STATE,
-    REFUSED,
-    Ask,
-    ChangeKey,
-    Mail,
-    Output,
-    ReviewActors,
-    SendMail,
-    SentOutbox,
-)
+from coterie.state.durable.commands import BEGIN_FORMAT, ChangeKey, ReviewActors, SendMail, SentOutbox
 from coterie.state.durable.grants import MAX_PASSED
+from coterie.state.durable.messages import LARGE_STATE, REFUSED, Ask, Mail, Output
 from coterie.state.durable.reports import ActorMonitor, backlog_of, facts_of
 from coterie.state.limits import SetLimits
 from coterie.state.tables import text_key, unpack
 from tests.support.cores.keys import START, Carts, Replica, timer
 from tests.support.cores.state_cores import Driven
+from tools.earlier_formats import encode_in_earliest_format
 
 DAY = 86_400_000
 AT_LIMIT = {"only_awaited": True, "waiting_methods": ("buy()",)}
@@ -230,7 +222,7 @@ def test_the_leader_notices_that_a_clock_was_ahead():
     node, carts = led()
     carts.send("ada")
     command = carts.steps("w", carts.step("ada", timer("poll", every=DAY)))
-    node.core.apply([encode_command(*encode(command), b"origin-2", 0)], 1, time.time() + 3600)
+    node.core.apply([encode_command(*encode_in_earliest_format(command), b"origin-2", 0)], 1, time.time() + 3600)
     node.commits = False
     node.run(1.5)
     assert node.proposed.count(ReviewActors()) == 1

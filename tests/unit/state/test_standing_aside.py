@@ -8,11 +8,12 @@ import pytest
 from coterie.actors.commands.progress import CommandProgress
 from coterie.actors.messages import RosterMember
 from coterie.actors.replication.messages import Topology
-from coterie.state.commands import Acquire, BreakLock, encode
+from coterie.state.codec import encode
+from coterie.state.commands import Acquire, BreakLock
 from coterie.state.durable.commands import RegisterActor
 from coterie.state.limits import SetLimits
-from coterie.state.standing_aside import StandingAside
 from coterie.state.state import SharedState
+from coterie.state.unfit_node import StandingAside
 
 
 @pytest.mark.parametrize(

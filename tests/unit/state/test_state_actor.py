@@ -17,21 +17,13 @@ from coterie.actors.buffer.snapshots import check, dump, restore, restore_arrivi
 from coterie.actors.disk.data_dir import DataDir
 from coterie.actors.errors import DiskFull, HandlerFailed, Overloaded
 from coterie.actors.messages import Publish
-from coterie.actors.replication.messages import Restored, Topology
-from coterie.actors.runtime import Actor
-from coterie.proto.command import CHANNELS, STATE_TOPIC
-from coterie.state.commands import (
-    Acquire,
-    Delete,
-    Done,
-    Granted,
-    PutKey,
-    Queued,
-    decode_result,
-    encode,
-)
+from coterie.actors.replication.messages import ProposeCommands, Restored, Topology
+from coterie.actors.runtime import Actor, LightFuture
+from coterie.proto.command import CHANNELS, ORIGIN_BYTES, STATE_TOPIC, encode_command
+from coterie.proto.formats import NEWEST_FORMAT
+from coterie.state.codec import decode_result, encode
+from coterie.state.commands import Acquire, BeginTerm, Delete, Done, Granted, PutKey, Queued
 from coterie.state.commits import Commit, stored_state
-from coterie.state.limits import SetLimits
 from coterie.state.maps import MapTable
 from coterie.state.messages import (
     ProcessEnded,
@@ -44,6 +36,7 @@ from coterie.state.messages import (
     request_encoded,
 )
 from coterie.state.stores.commands import DeleteStored, PutStored
+from coterie.state.tasks.commands import SetTaskPolicy
 from tests.support.cores.actors import actor_of
 from tests.support.cores.command_handlers import InMemory, fill, register
 from tests.support.cores.replication import cluster
@@ -57,6 +50,21 @@ def apply(node, command, **more):
 
 def read(node, op, *values, consistency="local"):
     return msgpack.unpackb(node.replication.state.ask(StateRead(op, msgpack.packb(values), consistency=consistency), timeout=10))
+
+
+def begin_formats(leader):
+    """Take a new cluster to the newest format. Returns the revision after that."""
+    apply(leader, BeginTerm(0))  # This command has no effect.
+    eventually(lambda: read(leader, "format") == NEWEST_FORMAT)
+    return read(leader, "progress")[0]
+
+
+def log_in_format_7(node, *commands):
+    """Write the log of an earlier release. A member that can't read format 8 keeps the leader from beginning it."""
+    node.replication.set_topology(Topology(term=1, leader_id="n1", leads=True, in_quorum=True, reads={"n2": 7}))
+    records = [encode_command(*encode(command), bytes(ORIGIN_BYTES), 0) for command in (SetTaskPolicy(), *commands)]
+    node.publisher.send(ProposeCommands(STATE_TOPIC, [(records, 10.0, False, LightFuture())]))
+    eventually(lambda: read(node, "progress")[0] == len(records))
 
 
 def led_by_n1(*nodes, term=1):
@@ -106,10 +114,11 @@ def reopen(request, tmp_path):
 
 def test_value_written_on_one_node_is_read_on_another():
     with cluster("n1", "n2") as (n1, n2, _):
-        assert apply(n2, PutKey("flags", "a", b"1")) == Done(1)
-        assert apply(n1, PutKey("flags", "b", b"2")) == Done(2)
+        start = begin_formats(n1)
+        assert apply(n2, PutKey("flags", "a", b"1")) == Done(start + 1)
+        assert apply(n1, PutKey("flags", "b", b"2")) == Done(start + 2)
         for node in (n1, n2):
-            assert eventually(lambda node=node: read(node, "items", "flags")) and read(node, "get", "flags", "a") == [b"1", 1, None]
+            assert eventually(lambda node=node: read(node, "items", "flags")) and read(node, "get", "flags", "a") == [b"1", start + 1, None]
 
 
 def test_unused_state_writes_nothing():
@@ -121,14 +130,15 @@ def test_unused_state_writes_nothing():
 
 def test_state_survives_a_restart(reopen):
     with cluster("n1", buffers={"n1": reopen()}, every=10, gap=0.0, retain_records=1) as (n1, _):
+        start = begin_formats(n1)
         for n in range(35):
             apply(n1, PutKey("flags", f"{n % 7}", b"%d" % n))
         eventually(lambda: n1.buffer.state_head(STATE_TOPIC) is not None)
     with cluster("n1", buffers={"n1": reopen()}, every=10, gap=0.0) as (n1, raft):
         raft.log = [None] * n1.replication.applied[0]
-        assert apply(n1, Delete("flags", "0")) == Done(36)
+        assert apply(n1, Delete("flags", "0")).revision > start + 35
         assert [key for key, _ in read(n1, "items", "flags")] == ["1", "2", "3", "4", "5", "6"]
-        assert read(n1, "get", "flags", "6") == [b"34", 35, None]
+        assert read(n1, "get", "flags", "6") == [b"34", start + 35, None]
 
 
 @pytest.mark.parametrize("at_once", [True, False])
@@ -156,25 +166,27 @@ def test_snapshot_between_nodes_contains_both_states(reopen, at_once):
 
 def test_watch_begins_with_the_whole_map_and_continues_with_each_change(watcher):
     with cluster("n1") as (n1, _):
+        start = begin_formats(n1)
         apply(n1, PutKey("flags", "a", b"1"))
         n1.replication.state.ask(WatchMap("flags", watcher.ref), timeout=5)
         first = eventually(lambda: watcher.seen)[0]
-        assert (first.snapshot, first.changes, first.revision) == (True, (("a", b"1", 1, False),), 1)
+        assert (first.snapshot, first.changes, first.revision) == (True, (("a", b"1", start + 1, False),), start + 1)
         apply(n1, PutKey("other", "a", b"1"))
         apply(n1, PutKey("flags", "b", b"2"))
         apply(n1, Delete("flags", "a"))
-        changes = eventually(lambda: [c for m in watcher.seen[1:] for c in m.changes] if watcher.seen[-1].revision == 4 else None)
-        assert changes == [("b", b"2", 3, False), ("a", None, 4, False)]
+        changes = eventually(lambda: [c for m in watcher.seen[1:] for c in m.changes] if watcher.seen[-1].revision == start + 4 else None)
+        assert changes == [("b", b"2", start + 3, False), ("a", None, start + 4, False)]
 
 
 def test_key_expires_on_every_node(watcher):
     with cluster("n1", "n2") as (n1, n2, _):
         led_by_n1(n1, n2)
+        start = begin_formats(n1)
         n2.replication.state.ask(WatchMap("flags", watcher.ref), timeout=5)
         eventually(lambda: watcher.seen)
         apply(n1, PutKey("flags", "a", b"1", ttl=0.2))
         change = eventually(lambda: [c for m in watcher.seen for c in m.changes if c[1] is None])
-        assert change == [("a", None, 3, True)]  # after the `BeginTerm` of the leader
+        assert change == [("a", None, start + 3, True)]  # after the `BeginTerm` of the leader
         eventually(lambda: read(n1, "items", "flags") == [])  # n2 may apply the end before n1 does
 
 
@@ -195,14 +207,15 @@ def test_slow_receiver_gets_the_whole_map_instead_of_a_gap(monkeypatch):
     monkeypatch.setattr("coterie.state.watches.MAX_WAITING", 5)
     slow = actor_of(Slow.start())
     with cluster("n1") as (n1, _):
+        start = begin_formats(n1)
         n1.replication.state.ask(WatchMap("flags", slow.ref), timeout=5)
         assert slow.begun.wait(10)
         for n in range(10):
             apply(n1, PutKey("flags", f"{n % 3}", b"%d" % n))
         slow.go.set()
         last = eventually(lambda: slow.seen[1:] and slow.seen[-1])
-        assert (last.snapshot, last.revision) == (True, 10)
-        assert last.changes == (("0", b"9", 10, False), ("1", b"7", 8, False), ("2", b"8", 9, False))
+        assert (last.snapshot, last.revision) == (True, start + 10)
+        assert last.changes == (("0", b"9", start + 10, False), ("1", b"7", start + 8, False), ("2", b"8", start + 9, False))
     slow.ref.stop()
 
 
@@ -242,18 +255,20 @@ def test_mistake_in_one_command_does_not_stop_the_others(monkeypatch):
         raise KeyError(key)
 
     with cluster("n1") as (n1, _):
+        start = begin_formats(n1)
         with monkeypatch.context() as patched:
             patched.setattr(MapTable, "entry", broken)
             with pytest.raises(HandlerFailed, match="put failed: KeyError"):
                 apply(n1, PutKey("flags", "a", b"1"))
-        assert apply(n1, PutKey("flags", "a", b"1")) == Done(2)
+        assert apply(n1, PutKey("flags", "a", b"1")) == Done(start + 2)
 
 
 def test_what_an_ended_process_asked_for_last_is_released_too():
     with cluster("n1") as (n1, _):
+        start = begin_formats(n1)
         for process in ("p1", "p2"):
             n1.replication.state.ask(ProcessStarted(process), timeout=5)
-        assert apply(n1, Acquire("l", "n1", "p1", 1, 600.0)) == Granted(1)
+        assert apply(n1, Acquire("l", "n1", "p1", 1, 600.0)) == Granted(start + 1)
         n1.replication.state.ask(ProcessEnded("p1"), timeout=5)
         eventually(lambda: read(n1, "locks") == {})
         apply(n1, Acquire("l", "n1", "p1", 2, 600.0))
@@ -262,14 +277,15 @@ def test_what_an_ended_process_asked_for_last_is_released_too():
 
 def test_lock_is_released_when_its_process_ends(watcher):
     with cluster("n1") as (n1, _):
+        start = begin_formats(n1)
         for process in ("p1", "p2"):
             n1.replication.state.ask(ProcessStarted(process), timeout=5)
         n1.replication.state.ask(WatchOwned("p2", watcher.ref), timeout=5)
-        assert apply(n1, Acquire("l", "n1", "p1", 1, 10.0)) == Granted(1)
-        eventually(lambda: actor_of(n1.replication.state).core.state.revision == 2)  # the leader's `BeginTerm`
+        assert apply(n1, Acquire("l", "n1", "p1", 1, 10.0)) == Granted(start + 1)
+        eventually(lambda: actor_of(n1.replication.state).core.state.revision == start + 2)  # the leader's `BeginTerm`
         assert apply(n1, Acquire("l", "n1", "p2", 1, 10.0)) == Queued()
         n1.replication.state.ask(ProcessEnded("p1"), timeout=5)
-        assert eventually(lambda: [owned for m in watcher.seen for owned in m.owned if owned[3]]) == [("lock", "l", 1, 4)]
+        assert eventually(lambda: [owned for m in watcher.seen for owned in m.owned if owned[3]]) == [("lock", "l", 1, start + 4)]
 
 
 # -- commits of the tables ----------------------------------------------------------------------------------------------------------
@@ -378,8 +394,8 @@ def test_a_full_overlay_refuses_new_work_but_no_leases(monkeypatch):
         assert not store(n1)
         with pytest.raises(Overloaded, match="takes no new work, and nothing was changed"):
             put(n1, "c")
-        assert isinstance(apply(n1, Acquire("l", "n1", "p", 1, 10.0)), Granted)
-        assert eventually(lambda: read(n1, "lease", 10.0)) > 0
+        token = apply(n1, Acquire("l", "n1", "p", 1, 10.0)).token
+        assert eventually(lambda: read(n1, "held", "lock", "l", "p", 1, token, 10.0)) > 0
         assert apply(n1, DeleteStored("s", "a")).revision
         mended.set()
         assert store(n1)
@@ -400,7 +416,7 @@ def test_a_snapshot_that_arrives_during_a_commit_replaces_the_tables(reopen, mon
         return storage if written else write(*given)
 
     with cluster("n2", "n1", buffers={"n1": reopen()}) as (leader, n1, raft):
-        apply(n1, SetLimits())
+        start = begin_formats(leader)
         put(n1, "a")
         assert store(n1)
         put(n1, "b")
@@ -416,7 +432,7 @@ def test_a_snapshot_that_arrives_during_a_commit_replaces_the_tables(reopen, mon
         stored = n1.replication.state.ask(StoreState(), block=False)
         assert begun.wait(10)
         n1.replication.writer.ask(Restore(content=content, applied=applied, mark=b"mark"), timeout=10)
-        n1.replication.state.ask(Restored({STATE_TOPIC: 6}), timeout=10)
+        n1.replication.state.ask(Restored({STATE_TOPIC: start + 5}), timeout=10)
         assert len(read(n1, "stored", "s", {"a": 0, "b": 0}, 0.0, False)[0]) == 2
         installed.set()
         assert stored.get(timeout=10)
@@ -427,12 +443,12 @@ def test_a_snapshot_that_arrives_during_a_commit_replaces_the_tables(reopen, mon
 
 def test_a_migration_that_ends_before_its_last_transaction_starts_again(reopen, monkeypatch):
     with monkeypatch.context() as patched, cluster("n1", buffers={"n1": reopen()}, retain_records=1) as (n1, _):
-        n1.replication.set_topology(Topology(term=1, leader_id="n1", leads=True, in_quorum=True, reads={"n2": 7}))
-        put(n1, "a")
+        log_in_format_7(n1, PutStored("s", "a", b"value", 1 << 20))
         assert store(n1)
         fail_commits(patched, n1.buffer)
         patched.setattr(type(n1.buffer.new_storage()), "close", lambda self: None)  # a killed node leaves its rows behind
-        apply(n1, SetLimits())
+        led_by_n1(n1)
+        eventually(lambda: read(n1, "format") == NEWEST_FORMAT)
         put(n1, "b")
         assert not store(n1)
     buffer = reopen()
@@ -445,10 +461,10 @@ def test_a_migration_that_ends_before_its_last_transaction_starts_again(reopen, 
 def test_a_migration_without_room_refuses_new_work_only_once_the_state_has_grown(monkeypatch):
     monkeypatch.setattr("coterie.state.actor.REFUSE_WEIGHT", 10_000)
     with cluster("n1") as (n1, _):
-        n1.replication.set_topology(Topology(term=1, leader_id="n1", leads=True, in_quorum=True, reads={"n2": 7}))
-        apply(n1, PutStored("s", "a", bytes(20_000), 1 << 20))
+        log_in_format_7(n1, PutStored("s", "a", bytes(20_000), 1 << 20))
         mended = fail_commits(monkeypatch, n1.buffer)
-        apply(n1, SetLimits())
+        led_by_n1(n1)
+        eventually(lambda: read(n1, "format") == NEWEST_FORMAT)
         assert not store(n1)
         apply(n1, PutStored("s", "b", bytes(20_000), 1 << 20))
         assert not store(n1)

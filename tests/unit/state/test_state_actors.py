@@ -4,29 +4,13 @@ import msgspec
 import pytest
 
 from coterie.actors.buffer.storage import MemoryStorage
-from coterie.actors.errors import InvalidRequest, NoQuorum, VersionMismatch
-from coterie.actors.replication.messages import Topology
+from coterie.actors.errors import InvalidRequest
 from coterie.proto.command import STATE_TOPIC, UnknownCommand
 from coterie.proto.formats import FORMAT_9, FORMAT_12, NEWEST_FORMAT, VERSIONS
-from coterie.proto.record_batch import CLASS_HEADER
-from coterie.state.commands import (
-    ACTOR_OPS,
-    NOTHING,
-    Acquire,
-    BreakLock,
-    Counted,
-    Declined,
-    Done,
-    MovePositions,
-    Refused,
-    Taken,
-    decode,
-    decode_result,
-    encode,
-)
+from coterie.state.codec import decode, decode_result
+from coterie.state.commands import ACTOR_OPS, NOTHING, Acquire, BreakLock, Counted, Declined, Done, MovePositions, Refused, Taken
 from coterie.state.durable.commands import (
     BEGIN_FORMAT,
-    MAX_DATA,
     MAX_MAIL,
     BeginFormat11,
     Checkpoint,
@@ -34,21 +18,17 @@ from coterie.state.durable.commands import (
     ExpireRows,
     KeyCommit,
     KeyCommits,
-    Mail,
-    Output,
     RegisterActor,
     ReplaceState,
     SendMail,
     SentOutbox,
-    StoredRetry,
-    size_of,
 )
+from coterie.state.durable.messages import MAX_DATA, Mail, Output, StoredRetry, size_of
 from coterie.state.durable.wire import encode_for_actor
 from coterie.state.limits import SetLimits
-from coterie.state.messages import request
 from coterie.state.positions import NEXT, PREFIX
 from coterie.state.state import SharedState
-from tests.support.cores.state_cores import Driven
+from tools.earlier_formats import encode_in_earliest_format
 
 REPLY = Output("reply", "", b"42")
 RECORD = Output("publish", "totals", b"1")
@@ -71,7 +51,7 @@ class Replica:
         return self.state.actors
 
     def do(self, command):
-        return self.apply(*encode(command))
+        return self.apply(*encode_in_earliest_format(command))
 
     def apply(self, op, data):
         self.actors.clock.entry = self.state.index + 1
@@ -340,43 +320,6 @@ def test_malformed_data_is_refused_and_a_later_version_needs_an_upgrade(replica,
 # -- formats 9 to 11
 
 
-@pytest.mark.parametrize("leader", ["n1", "n2"])
-@pytest.mark.parametrize("command", [RegisterActor("a"), SendMail("a", []), ReplaceState("a", b"1"), DeleteActor("a")])
-def test_no_command_of_actors_reaches_the_log_of_an_old_member(leader, command):
-    node = Driven(leader)
-    node.ask(Topology(1, leader, leader == "n1", reads={"n3": 8}))
-    node.apply(SetLimits())
-    with pytest.raises(VersionMismatch, match=r"n3.*upgrade all nodes"):
-        node.do(command)
-    assert (node.proposed, node.state.format) == ([], 8)
-    node.ask(Topology(1, leader, leader == "n1", reads={"n3": 9}))
-    assert isinstance(node.do(RegisterActor("a")), Done)
-    assert node.state.format == 9
-
-
-def test_the_first_actor_waits_for_a_server_whose_version_is_unknown():
-    node = Driven()
-    node.apply(SetLimits())
-    node.ask(Topology(1, "n2", servers=frozenset({"n1", "n2", "n3"}), makes={"n2": True}))
-    answer = node.ask(request(RegisterActor("a"), 2.0))
-    node.run(2.0)
-    with pytest.raises(NoQuorum, match="the version of n3 is unknown"):
-        answer.get(timeout=0)
-    assert node.state.format == 8
-
-
-@pytest.mark.parametrize("obstacle", [{"reads": {"n3": 13}}, {"servers": frozenset({"n1", "n3"}), "silent": frozenset({"n3"})}])
-def test_a_cluster_without_actors_begins_format_14_when_all_are_known_to_read_it(obstacle):
-    node = Driven("n1")
-    node.ask(Topology(1, "n1", True, **obstacle))
-    node.apply(SetLimits())
-    node.run(2.0)
-    assert node.state.format == 8
-    node.ask(Topology(1, "n1", True))
-    node.run(2.0)
-    assert node.state.format == 14
-
-
 def test_a_log_before_format_8_refuses_actors(replica):
     replica.state = SharedState()
     assert "needs format 8" in replica.do(RegisterActor("a")).text
@@ -388,35 +331,6 @@ def test_a_snapshot_has_no_rows_of_actors_before_the_first_one(replica):
     replica.do(SetLimits())
     replica.reload_snapshot()
     assert replica.state.format == 8
-
-
-@pytest.mark.parametrize("leader", ["n1", "n2"])
-def test_a_call_of_a_method_waits_for_the_last_member_of_format_9(leader):
-    call = SendMail("a", [Mail(b"[]", {CLASS_HEADER: "add()"})])
-    node = Driven(leader)
-    node.ask(Topology(1, leader, leader == "n1", reads={"n3": 9}))
-    node.apply(SetLimits())
-    assert isinstance(node.do(RegisterActor("a")), Done)
-    with pytest.raises(VersionMismatch, match=r"methods of actors.*n3"):
-        node.do(call)
-    assert (node.state.format, node.state.actors["a"].received) == (9, 0)
-    node.ask(Topology(1, leader, leader == "n1", reads={"n3": 10}))
-    node.do(call)
-    assert (node.state.format, node.state.actors["a"].received) == (10, 1)
-
-
-def test_the_leader_begins_format_11_when_the_last_member_can_read_it():
-    node = Driven("n1")
-    node.ask(Topology(1, "n1", True, reads={"n3": 10}))
-    node.apply(SetLimits())
-    node.do(RegisterActor("a", keyed=True))
-    with pytest.raises(VersionMismatch, match=r"format 11.*n3"):
-        node.do(Replica().checkpoint(needs_state=True))
-    node.run(2.0)
-    assert node.state.format == 10
-    node.ask(Topology(1, "n1", True, reads={"n3": 11}))
-    node.run(2.0)
-    assert node.state.format == 11
 
 
 def test_a_pause_outlasts_turns_until_the_state_is_replaced(replica):

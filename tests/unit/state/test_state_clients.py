@@ -14,7 +14,8 @@ from coterie.proto.command import encode_command
 from coterie.proto.packing import pack
 from coterie.sdk.holder import Holder, HolderPorts, Item
 from coterie.state import watches
-from coterie.state.commands import Acquire, PutKey, encode
+from coterie.state.codec import encode
+from coterie.state.commands import Acquire, PutKey
 from coterie.state.messages import ClientsHeard, RenewLease, StateRead, WatchMap, request
 from coterie.state.ownership import Owned
 from tests.support.cores.state_cores import Driven, Receiver

@@ -13,6 +13,7 @@ from coterie.actors.errors import DiskFull, NoQuorum, NotLeader, Overloaded, Ses
 from coterie.actors.replication.messages import Topology
 from coterie.proto.command import encode_command
 from coterie.proto.packing import pack
+from coterie.state.codec import encode
 from coterie.state.commands import (
     Acquire,
     BeginTerm,
@@ -20,7 +21,6 @@ from coterie.state.commands import (
     Delete,
     Done,
     EndProcess,
-    Expire,
     ExpireLeases,
     ExpireMany,
     Granted,
@@ -29,7 +29,6 @@ from coterie.state.commands import (
     Release,
     SkipRevisions,
     SkipTo,
-    encode,
 )
 from coterie.state.messages import ProcessStarted, RenewLease, StateRead, WatchMap, WatchOwned, request, request_encoded
 from coterie.state.watches import PART_KEYS
@@ -158,13 +157,13 @@ def test_leader_that_seemed_lost_for_a_moment_still_knows_which_leases_it_ends()
     node, leads = Driven("n1"), Topology(term=1, leader_id="n1", leads=True)
     node.commits = False
     node.apply(BeginTerm(1), Acquire("l", "n2", "p", 1, 10.0))
-    assert node.ask(RenewLease("n2")).get(timeout=0) == 2
+    assert node.ask(RenewLease("n2", ("p",))).get(timeout=0) == 2
     node.run(10.5)
     assert [type(command) for command in node.proposed] == [ExpireLeases]
     node.ask(attrs.evolve(leads, leader_id="", leads=False))
     node.ask(leads)
     with pytest.raises(NotLeader):
-        node.ask(RenewLease("n2"))
+        node.ask(RenewLease("n2", ("p",)))
 
 
 def test_tokens_skip_to_the_clock_once_in_each_epoch(node):
@@ -210,15 +209,13 @@ def test_a_refused_batch_asks_for_its_deletes_alone(node):
 # -- expiry -----------------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("all_read", "kinds"), [(True, [ExpireMany]), (False, [Expire] * 3)])
-def test_keys_share_a_command_only_if_all_members_can_read_it(all_read, kinds):
+def test_keys_that_expire_together_share_a_command():
     node = Driven("n1")
-    node.all_read = all_read
     node.apply(*(PutKey("m", key, b"", ttl=0.5) for key in "abc"))
     node.run(0.4)
     assert len(node.state.maps["m"]) == 3
     node.run(0.2)
-    assert not node.state.maps and [type(command) for command in node.proposed] == [BeginTerm, *kinds]
+    assert not node.state.maps and [type(command) for command in node.proposed] == [BeginTerm, ExpireMany]
 
 
 def test_a_key_expires_although_no_leader_lasts_for_its_time_to_live():

@@ -7,21 +7,10 @@ from typing import Any
 import msgpack
 import pytest
 
-from coterie.state.commands import (
-    NOTHING,
-    Claim,
-    EndProcess,
-    Finish,
-    Granted,
-    Refused,
-    RegisterJob,
-    Taken,
-    decode_result,
-    encode,
-)
+from coterie.state.codec import decode_result, encode
+from coterie.state.commands import NOTHING, Claim, EndProcess, Finish, Granted, Refused, RegisterJob, Taken
 from coterie.state.jobs.commands import ChangeJob, SkipMissedRuns
 from coterie.state.jobs.reports import job_warnings, jobs_status
-from coterie.state.messages import TaskBatch, request
 from coterie.state.state import SharedState
 
 MINUTE = 60_000
@@ -80,7 +69,6 @@ def test_only_a_snapshot_that_an_earlier_version_would_misread_has_a_new_row() -
     assert job.row_kinds() == ["state", "job"]
     job.change("pause", MINUTE + 5)
     assert job.row_kinds() == ["state", "controlled_job"]
-    assert type(request(ChangeJob("job", "pause"))) is TaskBatch
 
 
 def test_a_requested_run_waits_for_the_current_one_and_runs_once() -> None:

@@ -1,10 +1,13 @@
 """The rules for keys, at moments that are hard to hit in a cluster."""
 
 from coterie.proto.record_batch import KEY_HEADER
-from coterie.state.commands import Acquire, decode_result, encode
-from coterie.state.durable.commands import KEYS, FireTimers, KeyCommit, KeyCommits, Mail, RegisterActor, SendMail, Tick, TimerChange
+from coterie.state.codec import decode_result
+from coterie.state.commands import Acquire
+from coterie.state.durable.commands import FireTimers, KeyCommit, KeyCommits, RegisterActor, SendMail
+from coterie.state.durable.messages import KEYS, Mail, Tick, TimerChange
 from coterie.state.limits import SetLimits
 from coterie.state.state import SharedState
+from tools.earlier_formats import encode_in_earliest_format
 
 
 class Carts:
@@ -17,7 +20,7 @@ class Carts:
         self.do(RegisterActor("cart", keyed=True))
 
     def do(self, command):
-        return decode_result(self.state.apply(self.state.index + 1, *encode(command)))
+        return decode_result(self.state.apply(self.state.index + 1, *encode_in_earliest_format(command)))
 
     def join(self, worker):
         self.do(Acquire(KEYS + worker, "n1", worker, 1, 10.0, True))

@@ -12,20 +12,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from coterie.sdk.holder import ASK, LOST, HolderLease
-from coterie.state.commands import (
-    RETRY,
-    Acquire,
-    BeginTerm,
-    Command,
-    Delete,
-    EndProcess,
-    Expire,
-    ExpireLeases,
-    Owner,
-    PutKey,
-    Release,
-    encode,
-)
+from coterie.state.codec import encode
+from coterie.state.commands import RETRY, Acquire, BeginTerm, Command, Delete, EndProcess, Expire, ExpireLeases, Owner, PutKey, Release
 from coterie.state.expiry import EXPIRY_PAUSE, MAX_EXPIRIES, MAX_MARKS, SLICE, Elapsed, KeyTimers
 from coterie.state.leases import LeaderLeases, NodeLease
 from coterie.state.locks import LockGranted
@@ -58,13 +46,13 @@ def checks(leases: LeaderLeases, now: float, until: float) -> Iterator[tuple[flo
 def test_the_leader_ends_a_lease_that_is_not_renewed(state: SharedState) -> None:
     leases = LeaderLeases(state, 1)
     assert list(checks(leases, 100, 103)) == []
-    assert leases.renew("n1", 103) == state.revision
+    assert leases.renew("n1", 103, ["p"]) == state.revision
     assert next(checks(leases, 103, 200)) == (113, ExpireLeases(1, state.revision, {"n1": 10}))
 
 
 def test_a_new_leader_begins_with_a_command_and_full_leases(state: SharedState) -> None:
     leases = LeaderLeases(state, 2)
-    assert leases.renew("n1", 100) is None
+    assert leases.renew("n1", 100, ["p"]) is None
     assert leases.check(100) == BeginTerm(2)
     assert leases.check(100.5) is None
     assert leases.check(100 + RETRY) == BeginTerm(2)  # the first one was lost
@@ -72,7 +60,7 @@ def test_a_new_leader_begins_with_a_command_and_full_leases(state: SharedState) 
     assert next(checks(leases, 102, 200))[0] == 112
     do(state, BeginTerm(3))
     assert leases.check(200) is None
-    assert leases.renew("n1", 200) is None
+    assert leases.renew("n1", 200, ["p"]) is None
 
 
 def test_a_leader_without_leases_does_nothing(state: SharedState) -> None:
@@ -95,12 +83,12 @@ def test_each_lock_lasts_for_its_own_time_to_live(state: SharedState) -> None:
 def test_a_decided_end_is_repeated_and_refuses_renewals_until_it_is_applied(state: SharedState) -> None:
     leases = LeaderLeases(state, 1)
     when, command = next(checks(leases, 0, 100))
-    assert leases.renew("n1", when) is None
+    assert leases.renew("n1", when, ["p"]) is None
     do(state, Acquire("other", "n1", "p", 2, ttl=10))
     assert list(checks(leases, when, when + 2.5)) == [(when + RETRY, command), (when + 2 * RETRY, command)]
     do(state, command)
     assert list(state.locks) == ["other"]
-    assert leases.renew("n1", when) == state.revision
+    assert leases.renew("n1", when, ["p"]) == state.revision
 
 
 def test_a_leader_that_was_paused_waits_for_renewals(state: SharedState) -> None:
@@ -276,7 +264,7 @@ class Simulation:
 
         def arrive() -> None:
             assert to.leader is not None
-            term, index = to.leader.term, to.leader.renew(machine.name, to.clock(self.now))
+            term, index = to.leader.term, to.leader.renew(machine.name, to.clock(self.now), ["p"])
 
             def confirm() -> None:
                 if term == self.term and index is not None:

@@ -14,16 +14,15 @@ from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
 from coterie.proto.command import encode_command
 from coterie.proto.packing import pack
-from coterie.state.commands import BeginTerm, Counted, Done, PutKey, Refused, encode
-from coterie.state.durable.commands import BEGIN_FORMAT
-from coterie.state.formats import PAUSE
+from coterie.state.codec import encode
+from coterie.state.commands import BeginTerm, Counted, Done, PutKey, Refused
 from coterie.state.limits import BEFORE_FORMAT_8, SetLimits
 from coterie.state.messages import GetTasks, ProcessStarted, StateRead, WatchOwned, request
-from coterie.state.standing import CONTINUES, FROM_TASK, NEW
 from coterie.state.state import SharedState
 from coterie.state.stores.commands import AddPart, DeleteStored, ExpectParts, ExpireStored, PutStored
 from coterie.state.tasks import arguments, records, reports
 from coterie.state.tasks.commands import ChangeTasks, EndAttempt, Enqueue, SetTaskPolicy, Work, decode_tasks
+from coterie.state.work_origin import CONTINUES, FROM_TASK, NEW
 from tests.support.cores.state_cores import Driven, Receiver
 from tests.support.cores.stores import KILO, parts, present
 from tests.support.cores.task_state import HOUR, NOW, State
@@ -129,20 +128,17 @@ def test_the_limits_of_the_leader_win_and_a_node_with_others_warns():
     assert "the leader's backlog_size of 7,000,000 bytes, but n1 has 5,000,000" in warning
     lead(node, 2)
     node.run(5)
-    assert (node.proposed, node.state.limits, node.core.warnings()) == ([ours, BEGIN_FORMAT[14]()], ours, ())
+    assert (node.proposed, node.state.limits, node.core.warnings()) == ([ours], ours, ())
 
 
-def test_format_7_and_its_limits_last_while_a_node_has_no_tables():
-    node = Driven()
-    lead(node, reads={"n3": 7})
+def test_the_limits_of_format_7_last_until_the_log_sets_others():
+    state = State()
+    state.do(SetTaskPolicy())
     large = PutStored("s", "a", b"", 3 << 30)
-    assert isinstance(node.do(large), Refused)
-    node.run(60)
-    assert (node.state.format, node.state.limits) == (7, BEFORE_FORMAT_8)
-    lead(node, reads={"n3": 8})
-    node.run(PAUSE)
-    assert (node.state.format, node.state.limits) == (8, SetLimits())
-    assert isinstance(node.do(large), Done)
+    assert isinstance(state.do(large), Refused)
+    assert (state.format, state.limits) == (7, BEFORE_FORMAT_8)
+    state.do(SetLimits())
+    assert isinstance(state.do(large), Done)
 
 
 def test_a_full_queue_of_format_7_names_no_setting_since_none_has_an_effect():

@@ -12,7 +12,8 @@ from hypothesis import strategies as st
 from coterie.actors.errors import InvalidRequest
 from coterie.proto.command import UnknownCommand
 from coterie.proto.packing import pack
-from coterie.state import commands
+from coterie.state import codec, commands
+from coterie.state.codec import decode_result, encode
 from coterie.state.commands import (
     FAILED,
     MAX_KEY,
@@ -40,8 +41,6 @@ from coterie.state.commands import (
     Release,
     Taken,
     UnregisterJob,
-    decode_result,
-    encode,
 )
 from coterie.state.jobs import schedules
 from coterie.state.jobs.reports import jobs_status
@@ -193,7 +192,7 @@ def test_a_command_beyond_a_limit_is_refused_before_and_in_the_log(state: Number
     if "surrogates" in text:
         return
     op = next(op for op, kind in commands.OPS.items() if kind is type(command))
-    refused = decode_result(state.apply(1, op, pack((commands.FORMAT, *command))))
+    refused = decode_result(state.apply(1, op, pack((codec.FORMAT, *command))))
     assert isinstance(refused, Refused)
     assert text in refused.text
     assert state.maps == {}
@@ -221,7 +220,7 @@ def test_invalid_data_is_refused(state: Numbered, data: bytes) -> None:
 def test_no_data_stops_a_node(log: list[tuple[str, list[Any]]]) -> None:
     state = Numbered()
     for index, (op, values) in enumerate(log, 1):
-        decode_result(state.apply(index, op, pack([commands.FORMAT, *values])))
+        decode_result(state.apply(index, op, pack([codec.FORMAT, *values])))
     assert list(state.copy().snapshot()) == list(state.snapshot())
 
 
@@ -254,7 +253,7 @@ def test_a_put_is_valid_whether_or_not_it_is_decoded_the_fast_way(
     ],
 )
 def test_results_keep_the_encoding_of_earlier_versions(result: commands.Result, values: list[Any]) -> None:
-    assert commands.encode_result(result) == pack(values)
+    assert codec.encode_result(result) == pack(values)
     assert decode_result(pack(values)) == result
 
 

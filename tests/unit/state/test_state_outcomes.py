@@ -4,7 +4,8 @@ import attrs
 import pytest
 
 from coterie.actors.errors import Indeterminate
-from coterie.state.commands import NOTHING, Done, decode_result
+from coterie.state.codec import decode_result
+from coterie.state.commands import NOTHING, Done
 from coterie.state.messages import request
 from coterie.state.tasks.commands import EndAttempt, Enqueue, Work
 from tests.support.cores.state_cores import Driven

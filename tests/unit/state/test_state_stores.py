@@ -5,9 +5,10 @@ import random
 import pytest
 
 from coterie.actors.errors import InvalidRequest
-from coterie.actors.replication.messages import Topology
 from coterie.proto.packing import pack
-from coterie.state.commands import NOTHING, Counted, Done, Refused, encode
+from coterie.state.codec import encode
+from coterie.state.commands import NOTHING, Counted, Done, Refused
+from coterie.state.durable.commands import BEGIN_FORMAT
 from coterie.state.limits import SetLimits
 from coterie.state.messages import GetTasks, StateRead
 from coterie.state.state import SharedState
@@ -15,7 +16,7 @@ from coterie.state.stores.commands import MAX_CONTENT, AddPart, DeleteStored, Ex
 from tests.support.cores.state_cores import Driven
 from tests.support.cores.stores import KILO, ask, parts, present, values
 
-ONLY_MARKS = [(b"A", 5)]  # The leader has begun the formats 10 to 14.
+ONLY_MARKS = [(b"A", len(BEGIN_FORMAT))]  # The leader has begun the formats from 10 on.
 
 BUDGET = 10_000
 
@@ -101,15 +102,6 @@ def test_incr_refuses_all_but_a_number_that_may_change(node):
     node.do(AddPart("s", "group", "p", b"1", BUDGET))
     for key in ("final", "text", "long", "group"):
         assert "use another key" in node.do(IncrStored("s", key, BUDGET)).text
-
-
-@pytest.mark.parametrize("command", [TouchStored("s", "a", 1.0), IncrStored("s", "a", BUDGET)])
-def test_touch_and_incr_never_reach_a_node_that_lacks_them(node, command):
-    node.ask(Topology(term=1, leader_id="n1", leads=True, reads={"n3": 7}))
-    node.do(PutStored("s", "a", b"1", BUDGET))
-    with pytest.raises(InvalidRequest, match=r"touch and incr.*\(n3\); nothing was changed"):
-        node.do(command)
-    assert command not in node.proposed
 
 
 def test_a_group_counts_each_part_and_each_reason_once(node):

@@ -8,7 +8,8 @@ import sys
 import pytest
 
 from coterie.actors.errors import InvalidRequest
-from coterie.state.commands import NOTHING, BeginTerm, Counted, EndProcess, ExpireLeases, Refused, encode
+from coterie.state.codec import encode
+from coterie.state.commands import NOTHING, BeginTerm, Counted, EndProcess, ExpireLeases, Refused
 from coterie.state.tasks.base import TaskTrouble
 from coterie.state.tasks.commands import (
     HOOK_PREFIX,

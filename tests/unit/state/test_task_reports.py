@@ -13,7 +13,8 @@ from rich.console import Console
 
 from coterie.actors.management.access import HIDDEN
 from coterie.actors.management.requests import parse_status, status_document
-from coterie.actors.messages import JobStatus
+from coterie.actors.messages import ClusterStatus, JobStatus
+from coterie.actors.messages.status import with_warnings
 from coterie.cli import tables
 from coterie.cli.output import OK, for_table, status_code
 from coterie.node.metrics.metrics import Metrics
@@ -220,7 +221,7 @@ def test_each_trouble_has_a_warning_and_a_metric_but_blocks_no_deploy(state, kin
     assert {name for name, value in series(state).items() if value and "troubles" in name} == {
         f'coterie_task_troubles{{kind="{kind}",task="mail"}}'
     }
-    assert status_code({"LeaderID": "n1", "Healthy": True, "Warnings": warnings}, work=False) == OK
+    assert status_code(status_document(with_warnings(ClusterStatus(True, 1, "n1", "", (), ()), warnings)), work=False) == OK
 
 
 def test_workers_that_stop_or_cannot_name_their_function_cause_no_warning(state):

@@ -7,16 +7,9 @@ import pytest
 from coterie.durable.turns.calendar import first_plan, next_plan, time_of
 from coterie.proto.formats import FORMAT_11, NEWEST_FORMAT
 from coterie.proto.record_batch import CRON_HEADER, PLAN_HEADER
-from coterie.state.durable.commands import (
-    BEGIN_FORMAT,
-    Identity,
-    Notes,
-    ReviewActors,
-    TimerChange,
-    calendar_digest,
-    has_identity,
-    is_new_tick,
-)
+from coterie.state.durable.commands import BEGIN_FORMAT, ReviewActors
+from coterie.state.durable.journal_values import Notes
+from coterie.state.durable.messages import Identity, TimerChange, calendar_digest, has_identity, is_new_tick
 from coterie.state.durable.repairs import ChangeLetters, ImportedKey, ImportKeys, RingTimers
 from coterie.state.state import SharedState
 from tests.support.cores.journals import ADA, TILL, Calls, left_in

@@ -5,19 +5,9 @@ import pytest
 from coterie.state.commands import BreakLock, Counted, Done, Progress
 from coterie.state.durable import signals
 from coterie.state.durable.asks import Party
-from coterie.state.durable.commands import (
-    DROPPED,
-    MAX_SIGNAL,
-    REFUSED,
-    SIGNALLED,
-    Ask,
-    ChangeKey,
-    DeleteActor,
-    EventKind,
-    Notes,
-    SendMail,
-    Target,
-)
+from coterie.state.durable.commands import ChangeKey, DeleteActor, SendMail
+from coterie.state.durable.journal_values import DROPPED, SIGNALLED, EventKind, Notes, Target
+from coterie.state.durable.messages import MAX_SIGNAL, REFUSED, Ask
 from coterie.state.durable.node_waits import SEARCH_STEP
 from coterie.state.durable.repairs import CancelMessage, ChangeLetters, ImportedKey, ImportKeys, SkipMessage
 from coterie.state.table_kinds import Scope

@@ -58,7 +58,7 @@ def _select(names: list[str]) -> list[str]:
     of_django = backend.queues_among(names)
     _require([name for name in names if name not in of_django], of_tasks | backend.known_queues())
     backend.serve_only(names)
-    # In version 0.2.0, the flag chose only among Django's queues, and the process ran every `@cluster.task`.
+    # Flags that name only Django's queues leave the default queue of `@cluster.task` running.
     return [*map(backend.queue_of, names), *([DEFAULT_QUEUE] if of_django.issuperset(names) else [])]
 
 

@@ -24,25 +24,12 @@ from coterie.node.maintenance.salvage.waits import OldWaits
 from coterie.proto.formats import FORMAT_9, FORMAT_11
 from coterie.proto.record_batch import NUMBER_HEADER
 from coterie.state.commands import Command
-from coterie.state.durable.commands import (
-    ID_MARGIN,
-    ID_TIME,
-    NO_STATE,
-    ActorRecord,
-    Checkpoint,
-    FireTimers,
-    KeyCommits,
-    Message,
-    Output,
-    ReviewActors,
-    SendMail,
-    SentOutbox,
-    Waiting,
-    size_of,
-)
+from coterie.state.durable.commands import Checkpoint, FireTimers, KeyCommits, ReviewActors, SendMail, SentOutbox
 from coterie.state.durable.mailbox import NAMED_MAIL
+from coterie.state.durable.messages import ID_MARGIN, ID_TIME, NO_STATE, Message, Output, Waiting, size_of
 from coterie.state.durable.outputs import OUTBOX, Outgoing
 from coterie.state.durable.receipts import EXPIRING, NO_REPLY, PLAIN, REPLIES, TICKETS, WAITS, number_in
+from coterie.state.durable.replies import ActorRecord
 from coterie.state.durable.table import NAMED_STATES
 from coterie.state.state import SharedState
 from coterie.state.tables import number_key, text_key, unpack
@@ -50,7 +37,7 @@ from coterie.state.tables import number_key, text_key, unpack
 NO_OUTPUT: Final = Outgoing(Output("reply", "", b""), "", "", "")
 NO_ANSWER: Final = Output("error", "", b"damage on a disk has destroyed the message or its reply")
 KEEP: Final = ID_TIME + ID_MARGIN
-SKIPPED_NUMBERS: Final = 1 << 20  # lost messages of keys may have had the next ones
+SKIPPED_NUMBERS: Final = 1 << 20  # The counter of messages skips this many numbers, which lost messages of keys may have had.
 
 
 class Actors(Part):
@@ -58,11 +45,11 @@ class Actors(Part):
         super().__init__(old, state)
         self._actors = state.actors
         self._receipts = state.actors.receipts
-        self._mail: list[tuple[ActorRecord, int]] = []  # the lost messages
-        self._outputs: dict[int, str] = {}  # {number of a lost output: its actor, or ""}
-        self._orphans: list[bytes] = []  # the tickets of both
-        self._filler = os.urandom(16)  # the data of a lost `tell`, until `finish` empties that message
-        self._receivers: set[str] = set()  # of those
+        self._mail: list[tuple[ActorRecord, int]] = []  # Each pair holds the actor and the number of a lost message.
+        self._outputs: dict[int, str] = {}  # This dict maps the number of a lost output to its actor, or to "".
+        self._orphans: list[bytes] = []  # These are the tickets of the lost messages and outputs.
+        self._filler = os.urandom(16)  # These bytes stand for the data of a lost `tell`, until `finish` empties that message.
+        self._receivers: set[str] = set()  # These actors receive a lost `tell`.
         self._timers = {name: OldTimers(old, state.actors, name) for name in state.actors}
         self._keys = {name: OldKeys(old, state, name, self._timers[name]) for name in state.actors.keyed}
         self._letters = OldLetters(old, state.actors)
@@ -70,7 +57,7 @@ class Actors(Part):
         self._waits = OldWaits(old, state.actors)
         self._journals = OldJournals(old, state.actors, self._letters, self._waits, NO_ANSWER)
         self._asks = OldAsks(old, state.actors, self._journals)
-        self._miscounted: set[str] = set()  # the actors whose mailboxes may have had other messages
+        self._miscounted: set[str] = set()  # The mailboxes of these actors may have had other messages.
 
     def load(self) -> Iterator[None]:
         old = self._old
@@ -118,13 +105,14 @@ class Actors(Part):
         """Load what begun messages keep. It needs the mailboxes and the tickets."""
         yield from self._letters.load()
         yield from self._journals.load()
-        for name in self._journals.damaged.intersection(self._keys):  # a key with steps avoids workers of 0.7.0
+        for name in self._journals.damaged.intersection(self._keys):  # A key's journal decides which workers may get it.
             self._keys[name].grants_are_exact = False
         yield from self._waits.load()
         for name in self._waits.doubtful.intersection(self._keys):  # The end of a wait gives its key to a worker.
             self._keys[name].grants_are_exact = False
         yield from self._asks.load(set(self._orphans))
-        for name in self._asks.doubtful_callees.intersection(self._keys):  # an awaited key passes others
+        # An awaited key overtakes other keys, so a lost ask may have changed the grants.
+        for name in self._asks.doubtful_callees.intersection(self._keys):
             self._keys[name].grants_are_exact = False
 
     def _add_mail(self, actor: ActorRecord, message: Message, ticket: bytes, keep: int) -> None:
@@ -133,7 +121,7 @@ class Actors(Part):
         actor.mail_bytes += size_of(message)
 
     def _add_tick(self, actor: ActorRecord, message: Message) -> None:
-        if skipped := self._state.skipped:  # see `Mailbox.append`
+        if skipped := self._state.skipped:  # A tick needs the same header that `Mailbox.append` would give it.
             message = message._replace(headers=(message.headers or {}) | {NUMBER_HEADER: str(message.seq + skipped)})
         self._add_mail(actor, message, b"", 0)
 
@@ -148,7 +136,7 @@ class Actors(Part):
         receipts = self._receipts
         receipts.counters.size = 0
         receipts.counters.plain_size = 0
-        unlisted = {}  # {ticket whose row is lost: the number of its reply}
+        unlisted = {}  # This dict maps a ticket whose row is lost to the number of its reply.
         for table in (receipts.replies, receipts.plain):
             for _, body in old.rows(table.prefix):
                 number, reply = msgspec.msgpack.decode(body, type=tuple[int, Output])
@@ -170,7 +158,7 @@ class Actors(Part):
                     self._orphans.append(ticket)
                 else:
                     receipts.settle(ticket, KEEP, None)
-            receipts.tickets.replace(ticket, stored)  # with its label
+            receipts.tickets.replace(ticket, stored)  # The stored row is put back, because it has the ticket's label.
             yield
 
     def screen(self, command: Command) -> Command:
@@ -202,17 +190,18 @@ class Actors(Part):
         for tell in command.tells:
             if tell.row not in self._outputs or tell.row <= self._actors.sent:
                 continue
-            if tell.actor in self._actors.keyed:  # only the lost row had the key
+            if tell.actor in self._actors.keyed:  # Only the lost row named the receiver's key.
                 self._miscounted.add(tell.actor)
             else:
                 output = Output("tell", tell.actor, self._filler, ticket=tell.ticket, keep=tell.keep)
-                if tell.ticket in self._asks.cut_off:  # unlike a tell, it never becomes a dead letter
+                if tell.ticket in self._asks.cut_off:  # The output must stay an ask, which unlike a tell never becomes a dead letter.
                     output = output._replace(kind="ask")
                 self._actors.outbox.replace(number_key(tell.row), NO_OUTPUT._replace(output=output))
                 self._receivers.add(tell.actor)
 
     def _screen_commits(self, command: KeyCommits) -> KeyCommits:
-        if miscounted := self._miscounted.intersection(self._actors.keyed):  # the messages of all classes share one counter
+        # Any miscounted class matters, because the messages of all classes share one counter.
+        if miscounted := self._miscounted.intersection(self._actors.keyed):
             raise _built_on_loss(min(miscounted))
         if (keys := self._keys.get(command.actor)) is None:
             return command
@@ -224,7 +213,8 @@ class Actors(Part):
         for name in self._receivers.intersection(self._actors):
             self._actors.lose_mail(name, self._filler)
         outbox = self._actors.outbox
-        for key in [key for key, outgoing in outbox.items() if outgoing.output.data == self._filler]:  # dead letters
+        # An output that still has the filler is the dead letter of a lost `tell`.
+        for key in [key for key, outgoing in outbox.items() if outgoing.output.data == self._filler]:
             outbox.replace(key, NO_OUTPUT)
 
     def _finish_timers(self) -> Iterator[Loss]:
@@ -236,7 +226,7 @@ class Actors(Part):
     def finish(self) -> Iterator[Loss]:
         self._remove_fillers()
         for name in self._actors:
-            if self._actors.state_of(name) == NO_STATE:  # no later checkpoint has had a state
+            if self._actors.state_of(name) == NO_STATE:  # The state is lost unless a later checkpoint has brought a new one.
                 self._actors.lose_state(name)
                 yield Loss("actors", name, "", "its state is lost, and it stays stopped until `coterie actors replace` or `delete`")
         waiting = [(actor, seq) for actor, seq in self._mail if seq > actor.handled]
@@ -253,7 +243,7 @@ class Actors(Part):
         if self._miscounted:
             self._actors.numbered += SKIPPED_NUMBERS
         for ticket in self._orphans:
-            if all_wait and not self._outputs:  # its message has had no effect, so a repeat must arrive
+            if all_wait and not self._outputs:  # The ticket's message has had no effect, so a repeat of it must be delivered.
                 self._receipts.tickets.remove(ticket)
             else:
                 self._receipts.settle(ticket, KEEP, NO_ANSWER)

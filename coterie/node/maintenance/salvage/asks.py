@@ -13,7 +13,8 @@ from coterie.node.maintenance.salvage.losses import Loss, Unsalvageable
 from coterie.node.maintenance.salvage.part import Remains
 from coterie.state.commands import Command
 from coterie.state.durable.asks import ANSWERS, OpenAsk, Party
-from coterie.state.durable.commands import DEADLOCK, DEADLOCK_AFTER_SENDING, Ask, Checkpoint, KeyCommits, Output
+from coterie.state.durable.commands import Checkpoint, KeyCommits
+from coterie.state.durable.messages import DEADLOCK, DEADLOCK_AFTER_SENDING, Ask, Output
 from coterie.state.durable.table import ActorTable
 from coterie.state.tables import text_key
 
@@ -33,8 +34,8 @@ class OldAsks:
         self._old = old
         self._actors = actors
         self._asks = actors.asks
-        self._lost: dict[str, int] = {}  # the number of lost answers, by caller
-        self._latest: list[tuple[Party, Ask]] = []  # of the previous command
+        self._lost: dict[str, int] = {}  # This dict holds the number of lost answers for each caller.
+        self._latest: list[tuple[Party, Ask]] = []  # These are the asks of the previous command.
         self.cut_off: set[bytes] = set()
         self.doubtful_callees: set[str] = set()
 

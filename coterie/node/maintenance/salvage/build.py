@@ -17,7 +17,7 @@ from pathlib import Path
 from coterie.actors.buffer.format import unpack_batch
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.disk.data_dir import NODE_FILE, read_node
-from coterie.actors.disk.lmdb_env import DATA_FILE, Identity
+from coterie.actors.disk.lmdb_format import DATA_FILE, Identity
 from coterie.actors.errors import DiskFull, StorageError
 from coterie.actors.raft.log_format import KEY_DOUBT
 from coterie.node.maintenance.salvage.fence import fence
@@ -47,7 +47,7 @@ def build(directory: Path, buffer_path: Path, target: Path, quorum_lost: bool = 
         with _unless_log_suffices(log), closing(_find_buffer(buffer_path, identity, log.first)) as old:
             if has_peers and _was_catching_up(log, old):
                 raise Unsalvageable("the node was still catching up with its leader, so its files don't fit together. Recover another node")
-            log.is_whole &= old.applied[0] <= log.last  # an interrupted run may have replaced only the buffer
+            log.is_whole &= old.applied[0] <= log.last  # An interrupted salvage may have replaced only the buffer.
             log.write(target / "raft", old.applied)
             losses = copy_records(old, log, target / "buffer", identity)
             with (
@@ -94,7 +94,8 @@ def main(arguments: Sequence[str]) -> None:
     answer: dict[str, object]
     try:
         losses = build(directory, buffer_path, target, "--quorum-lost" in arguments[3:])
-        with stopped_node(target, None) as node:  # before the fence, so that an operator can compare it with other logs
+        # The log is described before the fence, so that an operator can compare it with other logs.
+        with stopped_node(target, None) as node:
             answer = {"losses": losses, "log": (node.first, *node.last, node.applied[0])}
         fence(target)
     except HasPeers as error:

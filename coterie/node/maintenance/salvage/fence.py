@@ -28,7 +28,8 @@ from coterie.proto.raft_messages import LogEntry
 from coterie.state.commits import stored_state
 from coterie.transport.logs import Log
 
-SKIPPED_ENTRIES: Final = 1 << 20  # a learner may have uncommitted entries that never reached the leader's disk
+# The fence skips this many indexes, since a learner may have uncommitted entries that never reached the leader's disk.
+SKIPPED_ENTRIES: Final = 1 << 20
 
 
 def fence(directory: Path) -> None:

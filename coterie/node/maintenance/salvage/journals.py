@@ -18,28 +18,17 @@ from coterie.node.maintenance.salvage.waits import NO_OUTCOME, OldWaits, entry_f
 from coterie.proto.formats import FORMAT_14
 from coterie.state.durable import paths
 from coterie.state.durable.asks import KEPT, Answer, Origin, Party
-from coterie.state.durable.commands import (
-    TICKS,
-    Ask,
-    EventKind,
-    Identity,
-    MarkKind,
-    Output,
-    PathEvent,
-    PathNote,
-    kind_of_wait,
-    mark_of,
-    size_of,
-)
 from coterie.state.durable.journal_entries import ENTRIES, JOURNALS, LETTERS, ORPHANS, Entry, Journal, journal_key
+from coterie.state.durable.journal_values import MarkKind, PathNote, kind_of_wait, mark_of
+from coterie.state.durable.messages import TICKS, Ask, Identity, Output, size_of
 from coterie.state.durable.table import ActorTable
 from coterie.state.table_kinds import Kind
 from coterie.state.tables import END, Table, number_key, text_key
 
 V = TypeVar("V")
 
-_DIGEST: Final = 16  # bytes of the key's digest that begins a row, and of the id that ends that of an entry
-_Row = tuple[str, bytes]  # an actor, and a key in one of its tables
+_DIGEST: Final = 16  # This is the size in bytes of the key's digest that begins a row, and of the id that ends an entry's row.
+_Row = tuple[str, bytes]  # The pair holds an actor, and a key in one of its tables.
 
 
 class OldJournals:
@@ -60,8 +49,8 @@ class OldJournals:
         self._waits = waits
         self._error = error
         self._rebuilt: dict[_Row, Journal] = {}
-        self._losses: dict[_Row, str] = {}  # by entry. They matter only while it exists
-        self._untraced: Counter[str] = Counter()  # the outcomes that are lost together with their entries
+        self._losses: dict[_Row, str] = {}  # This dict describes the loss of each entry. A loss matters only while its entry exists.
+        self._untraced: Counter[str] = Counter()  # This counts, for each actor, the outcomes that are lost together with their entries.
         self._unexplained: Counter[str] = Counter()  # These lost entries have left no trace, and may have been parts of strict paths.
         self.damaged: set[str] = set()
 
@@ -121,7 +110,7 @@ class OldJournals:
             origin, digest, reply = KEPT.decode(body)
             row = key[:_DIGEST] + text_key(origin.topic) + number_key(origin.seq)
             self._ensure(name, row, origin.topic)
-            kind = reply.target if reply.target in list(MarkKind) else ""  # the outcome of a mark repeats its kind
+            kind = reply.target if reply.target in list(MarkKind) else ""  # The outcome of a mark repeats the mark's kind.
             entry = Entry(key[_DIGEST:], digest, kind.encode(), size=size_of(reply))
             if entries.get(row + entry.id) is None:
                 entries.add(row + entry.id, entry)
@@ -146,7 +135,8 @@ class OldJournals:
             row = key[:-_DIGEST]
             if row[_DIGEST:].startswith(text_key("")):
                 self._ensure(name, row, "")
-            if (journal := rows.journals.get(row)) is None:  # nothing names the topic of this letter, so its requeue won't run
+            # Nothing names the topic of this entry's letter, so a requeue of that letter won't run.
+            if (journal := rows.journals.get(row)) is None:
                 rows.entries.remove(key)
                 self._untraced[name] += not entry.size
             elif entry.size and kept.get(row[:_DIGEST] + entry.id) is None:
@@ -183,7 +173,7 @@ class OldJournals:
         events = paths.read_path(entries, 0.0, is_cancelled=False, is_too_late=False).events
         begun = {event.wait for event in events if event.kind in paths.BEGINNINGS}
         # Without its beginning, a wait would count as new, and would run again despite its stored outcome.
-        lost = [_beginning_of(each) for each in entries if not mark_of(each) and each.id not in begun]
+        lost = [paths.beginning_of(each, each.id) for each in entries if not mark_of(each) and each.id not in begun]
         if not lost:
             return
         journal.count += 1
@@ -205,7 +195,7 @@ class OldJournals:
                 if (held := _held_by(entry)) in self._rebuilt:
                     self._rebuilt[held].holders.append(text_key(name) + key)
         for (name, row), journal in self._rebuilt.items():
-            # In doubt it waits, since `finish` looks for its message before it frees anything.
+            # In doubt, a journal counts as waiting, since `finish` looks for its message before it frees anything.
             journal.waits = not (journal.letter_at or (name, row) in self._letters.journals)
             for entry in self._journals.entries(name, row):
                 journal.count = max(journal.count, entry.begun, entry.arrived, entry.got)
@@ -217,7 +207,7 @@ class OldJournals:
         """Save a journal with the owners that it still has."""
         journal.holders = [holder for holder in journal.holders if self._old.get(ENTRIES.letter + holder) is not None]
         has_owner = journal.waits or journal.holders or journal.letter_at or (name, row) in self._letters.journals
-        if not has_owner and name in self._letters.lost:  # the copy of a lost letter may need it
+        if not has_owner and name in self._letters.lost:  # The copy of a lost letter may still need this journal.
             journal.letter_at = int(time.time() * 1000)
         self._journals[name].journals.replace(row, journal)
         if journal.letter_at:
@@ -248,7 +238,7 @@ class OldJournals:
                     self._abandon(name, row)
                     text = "a lost message or letter had begun asks or steps; if you send it anew, it repeats them"
                     yield Loss("outcomes", name, journal.key or "", text)
-        self._journals.sweep(1 << 62)  # at once, since their open asks could close a circle
+        self._journals.sweep(1 << 62)  # All journals are swept at once, since their open asks could form a cycle.
         for (name, key), text in self._losses.items():
             if name in self._journals and self._journals[name].entries.get(key) is not None:
                 yield Loss("outcomes", name, self._journals[name].journals[key[:-_DIGEST]].key or "", text)
@@ -266,12 +256,6 @@ class OldJournals:
         if (keys := self._actors.keyed.get(name)) is not None:
             messages = (waiting.message for _, waiting in keys.rows.mail.items(row[:_DIGEST], row[:_DIGEST] + END))
         return not any(each.data is not None and Identity.of(each)[:2] == (journal.topic, journal.seq) for each in messages)
-
-
-def _beginning_of(entry: Entry) -> PathEvent:
-    if entry.callee is not None:
-        return PathEvent(EventKind.ASK, entry.id, label=entry.label, callee=entry.callee.actor)
-    return PathEvent(kind_of_wait(entry) or EventKind.STEP, entry.id, label=entry.label)
 
 
 def _held_by(entry: Entry) -> _Row:

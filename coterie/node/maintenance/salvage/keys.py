@@ -17,7 +17,7 @@ from coterie.node.maintenance.salvage.timers import OldTimers, message_of
 from coterie.node.maintenance.salvage.waits import intact_waits
 from coterie.proto.formats import FORMAT_12, FORMAT_14
 from coterie.state.durable.asks import Party
-from coterie.state.durable.commands import NO_STATE, STATE_IS_LOST, KeyCommit, KeyCommits, Message, Waiting, size_of
+from coterie.state.durable.commands import KeyCommit, KeyCommits
 from coterie.state.durable.journal_entries import JOURNALS
 from coterie.state.durable.key_tables import (
     ASKED,
@@ -34,11 +34,12 @@ from coterie.state.durable.key_tables import (
     mail_key,
     row_key,
 )
+from coterie.state.durable.messages import NO_STATE, STATE_IS_LOST, Message, Waiting, size_of
 from coterie.state.durable.timers import Timer
 from coterie.state.state import SharedState
 from coterie.state.tables import number_key, text_key
 
-NO_SEQ: Final = 1 << 62  # less its position, it numbers a lost message
+NO_SEQ: Final = 1 << 62  # A lost message gets this number, minus its position in the mailbox.
 
 
 class OldKeys:
@@ -63,7 +64,7 @@ class OldKeys:
         self._rows = self._keys.rows
         self._timers = timers
         self.user_rows = OldRows(old, state, name)
-        self._headless: list[str] = []  # the keys with a state whose heads were built again
+        self._headless: list[str] = []  # These keys have a state, and their heads were rebuilt.
         self._lost_states: list[str] = []
         self._unnamed_states = 0
         self._unnamed_mail = 0
@@ -138,7 +139,7 @@ class OldKeys:
                 without_message.pop(waiting.message.seq, None)
                 self._put(head, position, waiting)
                 asks += waiting.message.asks
-        if asks < head.asks:  # the stand-in for a lost ask is none, so its key may join another line
+        if asks < head.asks:  # The stand-in for a lost ask is not an ask, so its key may join another line.
             head.asks = asks
             self.grants_are_exact = False
         if len(holes) == len(without_message):
@@ -163,13 +164,13 @@ class OldKeys:
 
     def _load_lost_heads(self, missing: int) -> Iterator[None]:
         old = self._old
-        states = old.counts.get(self._table(STATES.letter), 0) - len(self._rows.states)  # of the keys without a head
+        states = old.counts.get(self._table(STATES.letter), 0) - len(self._rows.states)  # This many states belong to keys without a head.
         self._unnamed_mail = old.counts.get(self._table(MAIL.letter), 0) - len(self._rows.mail)
         heads = self._lost_heads()
         with_state = {head.key for head in heads if old.get(self._table(STATES.letter) + row_key(head.key)) is not None}
         self._unnamed_states = min(states - len(with_state), missing - len(heads))
         for head in heads:
-            if head.key in with_state or states > len(with_state):  # then each of these keys may have had a lost one
+            if head.key in with_state or states > len(with_state):  # If some states have no known key, any of these keys may have had one.
                 head.version = self._revision
                 self._headless.append(head.key)
             self._find_mailbox(head)
@@ -209,7 +210,7 @@ class OldKeys:
             yield from (journal.key for journal in journals if journal.waits and journal.key)
             yield from (caller.key for caller in self._asks.open if caller.actor == self._name)
         yield from (owner.key for _, owner in self.user_rows.owners())
-        for row in old.damaged:  # a damaged head counts if its key and its value agree
+        for row in old.damaged:  # A damaged head names a key if the row's key and its value agree.
             yield from (key for key in first_texts(row, 1) if row[0] == self._table(HEADS.letter) + row_key(key))
 
     def _find_mailbox(self, head: Head) -> None:
@@ -227,7 +228,7 @@ class OldKeys:
         elif head.waiting and not has_place:
             head.line = AWAITED if self._asks.is_awaited(Party(self._name, head.key)) else ASKED if head.asks else COMMON
             head.place = self._rows.next_number()
-        if head.waiting:  # only the head knew which workers had declined it
+        if head.waiting:  # Only the lost head knew which workers had declined the key.
             self.grants_are_exact = False
 
     # -- later commands ---------------------------------------------------------------------------------------------------------
@@ -259,7 +260,8 @@ class OldKeys:
         rows = self._rows
         yield from self.user_rows.finish()
         for key in self._lost_states:
-            if (head := rows.find(key)) is not None and rows.state_of(head) == NO_STATE:  # no later commit has had a state
+            # The state is lost unless a later commit has brought a new one.
+            if (head := rows.find(key)) is not None and rows.state_of(head) == NO_STATE:
                 rows.set_error(head, STATE_IS_LOST)
                 rows.save(head)
                 yield Loss("keys", self._name, key, "its state is lost, and its messages wait until you replace or delete this key")

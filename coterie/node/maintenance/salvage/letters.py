@@ -32,9 +32,10 @@ class OldLetters:
         self._last_stored = self._letters.last_id
         self._lacks_fates = old.missing(FATES.letter) > 0
         self._intact: set[int] = set()
-        self._lost_marks: list[str] = []  # the actors that have lost a row of `FAILED`
-        self._last_certain: int | None = None  # the last id before a lost output may have taken one
-        self._skipped = 0  # the number of those outputs
+        self._lost_marks: list[str] = []  # These actors have lost a row of `FAILED`.
+        # This is the last letter id that is certain, because a lost output may have taken the next one.
+        self._last_certain: int | None = None
+        self._skipped = 0  # This many lost outputs may have taken a letter id.
         self.journals: set[tuple[str, bytes]] = set()
         self.lost: dict[str, int] = {}
 
@@ -95,7 +96,7 @@ class OldLetters:
     def finish(self, filler: bytes) -> Iterator[Loss]:
         """Close the lost letters. `filler` is the data that stands for a lost `tell`."""
         letters = self._letters
-        if self._last_certain not in (None, letters.last_id):  # a letter and its copy with different ids could both be requeued
+        if self._last_certain not in (None, letters.last_id):  # If a letter and its copy had different ids, both could be requeued.
             raise Unsalvageable("an output of an actor is damaged, and the ids of later dead letters may depend on it")
         letters.last_id += self._skipped
         for name, table in letters.items():

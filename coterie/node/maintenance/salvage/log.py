@@ -8,7 +8,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Final
 
-from coterie.actors.disk.lmdb_env import Identity
+from coterie.actors.disk.lmdb_format import Identity
 from coterie.actors.raft import log_format
 from coterie.actors.raft.lmdb_log import LAYOUT, LmdbLog
 from coterie.actors.raft.log import SnapshotMark
@@ -17,8 +17,8 @@ from coterie.node.maintenance.salvage.source import Source
 from coterie.proto.raft_codec import decode_configuration
 from coterie.proto.raft_messages import CONFIGURATION, LogEntry
 
-STEP_BYTES: Final = 4 << 20  # of one transaction
-ENTRY_BYTES: Final = 200  # of an entry in memory, besides its data
+STEP_BYTES: Final = 4 << 20  # One transaction writes about this many bytes.
+ENTRY_BYTES: Final = 200  # An entry takes about this many bytes of memory besides its data.
 
 
 class OldLog(Source):

@@ -11,8 +11,8 @@ class Loss(NamedTuple):
     """Data that the new files lack, or that may be wrong in them."""
 
     table: str
-    name: str  # of the queue, store, map, actor or topic. "": unknown
-    id: str  # or a key, or a number. "": unknown, or not needed
+    name: str  # This is the name of the queue, store, map, actor or topic, or "" if it is unknown.
+    id: str  # This is an id, a key or a number, or "" if it is unknown or not needed.
     what: str
 
 

@@ -19,10 +19,10 @@ from coterie.state.tables import END
 class Remains(NamedTuple):
     """The intact part of a stored state. See docs/internals/formats.md."""
 
-    storage: Storage  # a copy of the intact rows, in which a search is safe
+    storage: Storage  # The storage is a copy of the intact rows, so a search in it is safe.
     damaged: list[Row]
-    counts: dict[bytes, int]  # the rows that each table should have
-    beside: dict[str, list[Any]]  # the rows of the snapshot that depend on the tables, by kind
+    counts: dict[bytes, int]  # This dict holds the number of rows that each table should have.
+    beside: dict[str, list[Any]]  # This dict holds the snapshot's rows that depend on the tables, by kind.
 
     def get(self, key: bytes) -> bytes | None:
         return self.storage.get(key)
@@ -38,8 +38,8 @@ class Remains(NamedTuple):
 def first_texts(row: Row, count: int) -> tuple[str, ...]:
     """Return the texts that seem to begin a damaged value. They may be wrong."""
     unpacker = msgpack.Unpacker()
-    is_long = row[1][4:5] == b"\xdc"  # a list of 16 or more items, such as a head with shelves
-    unpacker.feed(row[1][7 if is_long else 5 :])  # after the checksum and the head of the list
+    is_long = row[1][4:5] == b"\xdc"  # This byte begins a list of 16 or more items, such as a head with shelves.
+    unpacker.feed(row[1][7 if is_long else 5 :])  # The texts follow the checksum and the list's header.
     with suppress(ValueError, TypeError, msgpack.UnpackException):
         return tuple(str(unpacker.unpack()) for _ in range(count))
     return ()

@@ -16,7 +16,8 @@ from coterie.actors.buffer.contract import BufferWrite, StoredBatch, TopicState,
 from coterie.actors.buffer.copied_keys import COMPLETE, KEY_PROGRESS, is_outdated
 from coterie.actors.buffer.lmdb_buffer import LAYOUT, STATES, LmdbBuffer
 from coterie.actors.buffer.storage import Row, first_rows
-from coterie.actors.disk.lmdb_env import META, Identity, LmdbEnvironment, seal
+from coterie.actors.disk.lmdb_env import LmdbEnvironment
+from coterie.actors.disk.lmdb_format import META, Identity, seal
 from coterie.actors.handler_messages import LOST_RECORD
 from coterie.node.maintenance.salvage.log import OldLog
 from coterie.node.maintenance.salvage.losses import Loss, Unsalvageable
@@ -29,19 +30,20 @@ from coterie.proto.record_batch import decode_batch, decode_timed, encode_batch
 if TYPE_CHECKING:
     from coterie.actors.disk.lmdb_env import Transaction
 
-STEP: Final = 4096  # rows in one transaction, or empty records in one batch
+STEP: Final = 4096  # One transaction writes this many rows, and one batch holds this many empty records.
 
 
 class OldBuffer(Source):
     """A buffer that may be damaged."""
 
     def __init__(self, path: Path, identity: Identity) -> None:
-        super().__init__(path, LAYOUT, identity, (layout.KEY_ROSTER, layout.KEY_SHARED))  # the leader writes the roster again
+        # The roster may be lost, because the leader writes it again.
+        super().__init__(path, LAYOUT, identity, (layout.KEY_ROSTER, layout.KEY_SHARED))
         self.applied = layout.unpack_applied(self.meta[layout.KEY_APPLIED]) if layout.KEY_APPLIED in self.meta else (0, 0)
 
     def latest_rows(self, table: str) -> Iterator[Row]:
         """Yield the intact rows of the shared state, and refuse outdated ones."""
-        is_sound = self._view.has_sound_pages(table)  # then the copies may be what is damaged, so we don't read them
+        is_sound = self._view.has_sound_pages(table)  # If the pages are sound, the copies may be the damaged part, so we don't read them.
         copy_of = partial(self._view.get, layout.KEY_TABLES[table])
         with self._reading():
             is_complete = not is_sound and copy_of(KEY_PROGRESS) == COMPLETE
@@ -88,8 +90,8 @@ class _Topics:
     def __init__(self, old: OldBuffer, log: OldLog) -> None:
         self._old = old
         self._log = log
-        self.rows: list[Row] = []  # of the table `topics`
-        self.cuts: dict[str, int] = {}  # {topic: the first record to keep}
+        self.rows: list[Row] = []  # These are the rows of the table `topics`.
+        self.cuts: dict[str, int] = {}  # This dict maps a topic to the first record to keep.
         self.losses: list[Loss] = []
         self._topics: dict[int, tuple[str, TopicState]] = {}
         for name, body in old.rows("topics"):
@@ -174,7 +176,7 @@ class _Topics:
             if entry.index > last:
                 return
             if entry.index >= first and entry.kind == COMMAND:
-                with suppress(WireError):  # it has no records
+                with suppress(WireError):  # An entry that can't be decoded has no records.
                     batches = decode_timed(entry.data or b"")[1]
                     yield from (StoredBatch(topic, 0, len(each.records), entry.index, each.data) for each in batches if each.topic == topic)
 

@@ -14,11 +14,12 @@ from coterie.node.maintenance.salvage.losses import Unsalvageable
 from coterie.node.maintenance.salvage.part import Remains
 from coterie.node.maintenance.salvage.waits import intact_waits
 from coterie.state.commands import Command
-from coterie.state.durable.commands import NO_STATE, Checkpoint, FireTimers, FireWaits, KeyCommits
+from coterie.state.durable.commands import Checkpoint, FireTimers, FireWaits, KeyCommits
 from coterie.state.durable.journal_entries import ENTRIES, JOURNALS
 from coterie.state.durable.key_tables import HEADS, MAIL
 from coterie.state.durable.letters import place_of
 from coterie.state.durable.mailbox import NAMED_MAIL
+from coterie.state.durable.messages import NO_STATE
 from coterie.state.durable.outputs import OUTBOX
 from coterie.state.durable.receipts import PLAIN, REPLIES
 from coterie.state.durable.repairs import (
@@ -42,7 +43,7 @@ from coterie.state.durable.user_rows import OWNERS, RETIRED, ROWS, STAGED
 from coterie.state.table_kinds import Kind
 from coterie.state.tables import text_key
 
-_OF_REQUEUE: Final = (FAILED, JOURNALS)  # the tables that say whether a letter is outdated, and whether it still has its outcomes
+_OF_REQUEUE: Final = (FAILED, JOURNALS)  # These tables say whether a letter is outdated, and whether it still has its outcomes.
 
 
 class LaterRepairs:
@@ -50,7 +51,7 @@ class LaterRepairs:
         self._actors = actors
         self._old = old
         self._letters = letters
-        self._missing = cache(old.missing)  # it reads the whole table
+        self._missing = cache(old.missing)  # The result is cached, because each call reads a whole table.
 
     def screen(self, command: Command) -> None:
         if self._is_doubtful(command):
@@ -85,13 +86,13 @@ class LaterRepairs:
                 return self._is_doubtful_requeue(command)
             case SkipMessage():
                 return self._has_lost(command.actor, FAILED, HEADS, MAIL, NAMED_MAIL, TIMERS, JOURNALS) or self._missing(OUTBOX.letter) > 0
-            case CancelMessage():  # a removal also decides which later commits count
+            case CancelMessage():  # Removing a message also decides which later commits count.
                 return self._has_lost(command.actor, HEADS, MAIL, NAMED_MAIL, TIMERS, JOURNALS, ENTRIES) or self._missing(OUTBOX.letter) > 0
-            case AcceptPath():  # Its fence also decides which later commits count.
+            case AcceptPath():  # The fence of this command also decides which later commits count.
                 return self._has_lost(command.actor, HEADS, MAIL, NAMED_MAIL, JOURNALS, ENTRIES)
-            case Checkpoint() | KeyCommits():  # a lost tombstone may have refused it
+            case Checkpoint() | KeyCommits():  # A lost tombstone may have refused this commit.
                 return self._follows_cancel(command) and self._has_lost(command.actor, HEADS, MAIL, NAMED_MAIL, JOURNALS, ENTRIES)
-            case EraseTraces():  # these rows decide which of its steps adds a record to the outbox
+            case EraseTraces():  # These rows decide which of the command's steps adds a record to the outbox.
                 return self._missing(REPLIES.letter) + self._missing(PLAIN.letter) > 0 or self._has_lost(command.actor, JOURNALS)
             case RetryActor():
                 return self._has_lost(command.actor, HEADS)

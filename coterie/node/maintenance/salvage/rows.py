@@ -11,8 +11,9 @@ from typing import Final
 
 from coterie.node.maintenance.salvage.losses import Loss, Unsalvageable
 from coterie.node.maintenance.salvage.part import Remains
-from coterie.state.durable.commands import SendMail, Shelf
+from coterie.state.durable.commands import SendMail
 from coterie.state.durable.key_tables import Head
+from coterie.state.durable.row_values import Shelf
 from coterie.state.durable.user_rows import (
     OWNERS,
     RETIRED,
@@ -29,7 +30,7 @@ from coterie.state.durable.user_rows import (
 from coterie.state.state import SharedState
 from coterie.state.tables import END
 
-NAMELESS: Final = "coterie.lost"  # begins the name of a shelf whose own name is lost
+NAMELESS: Final = "coterie.lost"  # A shelf whose own name is lost gets a name with this prefix.
 ROWS_ARE_LOST: Final = "damage on a disk has destroyed some of its rows, or their count; export and import this key, or delete it"
 
 
@@ -43,12 +44,12 @@ class OldRows:
         self._keys = state.actors.keyed[name].rows
         self._new = self._keys.user
         counters = self._keys.counters
-        self._unclaimed = counters.row_count  # the rows of the shelves that are still unknown
-        self._lost_bytes = counters.row_bytes  # less those of the new shelves
+        self._unclaimed = counters.row_count  # This many rows belong to shelves that are still unknown.
+        self._lost_bytes = counters.row_bytes  # This is the stored size of all rows in bytes, less that of the shelves copied so far.
         self._nameless_bytes = 0
         counters.row_count = counters.row_bytes = 0
-        self._damaged: set[str] = set()  # keys
-        self._lacking: dict[bytes, int] = {}  # {space: how many rows it has lost}, if that is known
+        self._damaged: set[str] = set()  # These keys have a damaged shelf.
+        self._lacking: dict[bytes, int] = {}  # This dict maps a space to the number of rows that it has lost, if that is known.
 
     def owners(self) -> Iterator[tuple[bytes, Owner]]:
         return ((space, OWNERS.decode(body)) for space, body in self._old.rows(self._new.owners.prefix))
@@ -106,7 +107,7 @@ class OldRows:
             if spaces_of(owner.key) in by_prefix:
                 yield from self._adopt(space, owner)
         lacks_names = len(new.owners) < self._old.counts.get(new.owners.prefix, 0)
-        if lacks_names and unnamed > 0:  # that key would begin again, and take its rows for absent
+        if lacks_names and unnamed > 0:  # A key whose name is lost would start afresh, and treat its rows as absent.
             raise Unsalvageable(f"a key of the actor {self._name!r} may have had rows, but all copies of its name are damaged")
         yield from self._load_staged()
         yield from self._load_retired()
@@ -114,11 +115,11 @@ class OldRows:
             key = by_prefix.get(space[: SPACE_BYTES // 2]) if lacks_names else None
             if key is not None and sum(1 for _ in self._old.rows(new.rows.prefix + space)) <= self._unclaimed:
                 yield from self._adopt(space, Owner(key, f"{NAMELESS}.{space[SPACE_BYTES // 2 :].hex()}"))
-            else:  # no shelf can have had it
+            else:  # No shelf can have owned this space.
                 new.retired.add(space, b"")
                 yield from self._copy(space)
         if len(new.owners) < self._old.counts.get(new.owners.prefix, 0) or (lacks_names and self._unclaimed > 0):
-            for key in headless:  # any of them may have had a shelf of which nothing is left
+            for key in headless:  # Any of these keys may have had a shelf of which nothing is left.
                 head = self._keys.head(key)
                 if NAMELESS not in head.shelves:
                     self._shelve(head, NAMELESS, new.open_shelf(Owner(key, NAMELESS), str(self._state.revision))._replace(is_damaged=True))
@@ -184,7 +185,8 @@ class OldRows:
                 # A later commit may have begun a new shelf under the lost name.
                 head.shelves = {name: shelf._replace(is_damaged=True) for name, shelf in head.shelves.items()}
             if losses := [self._describe(name, shelf) for name, shelf in head.shelves.items() if shelf.is_damaged]:
-                head.version = head.version and self._state.revision + 1  # so no client continues with an idle instance
+                # A new version keeps clients from continuing with an idle instance.
+                head.version = head.version and self._state.revision + 1
                 self._keys.set_error(head, ROWS_ARE_LOST)
                 self._keys.save(head)
                 remedy = "Its messages wait until you export and import this key, or delete it"

@@ -32,9 +32,12 @@ from coterie.proto.command import STATE_TOPIC, UnknownCommand, decode_command
 from coterie.proto.command_state import ROWS, chunk_blocks, decode_block
 from coterie.proto.errors import WireError
 from coterie.proto.formats import FORMAT_8
-from coterie.state.commands import decode, encode
+from coterie.state.codec import decode, encode
+from coterie.state.commands import ACTOR_OPS
 from coterie.state.commits import COMMIT_WEIGHT
+from coterie.state.durable.wire import encode_for_actor
 from coterie.state.map_tables import LETTER
+from coterie.state.messages import format_of
 from coterie.state.state import SharedState
 from coterie.state.table_kinds import prefix_of
 
@@ -57,7 +60,7 @@ def copy_shared_state(old: OldBuffer, log: OldLog, buffer: LmdbBuffer, scratch: 
     if len(blocks) != head.blocks:
         raise Unsalvageable("the block of the shared state with its locks, jobs, queues and actors is damaged")
     state, sessions, beside = _without_tables(blocks)
-    if not beside["tables"]:  # before format 8, the blocks have everything
+    if not beside["tables"]:  # Before format 8, the blocks hold the whole state.
         buffer.write(BufferWrite(states={STATE_TOPIC: NewState(head, blocks)}))
         return []
     counts = dict(beside["tables"][0][0])
@@ -144,7 +147,7 @@ class _Builder:
             command = decode_command(record)
         except UnknownCommand:
             raise
-        except WireError:  # every node skips it
+        except WireError:  # Every node skips a command that it can't decode.
             return
         if command.session is None:
             self._result(command.op, command.data, parts)
@@ -155,19 +158,21 @@ class _Builder:
 
     def _result(self, op: str, data: bytes, parts: Sequence[Part]) -> Result:
         state = self._state
-        with suppress(InvalidRequest):  # `apply` refuses it
+        with suppress(InvalidRequest):  # `apply` refuses an invalid command below.
             command = decode(op, data, state.format)
             for part in parts:
                 if (screened := part.screen(command)) is None:
                     state.applied(self._index)
                     return False, f"{op} failed: damage on a disk has destroyed its key".encode()
                 if screened is not command:
-                    op, data = encode(screened)
+                    # The command keeps its format, since a later one would change the rules for the rest of the log.
+                    data = encode_for_actor(screened, format_of(data)) if op in ACTOR_OPS else encode(screened)[1]
         try:
             return True, state.apply(self._index, op, data)
         except (UnknownCommand, StorageError):
             raise
-        except Exception as error:  # noqa: BLE001 - a node continues too
+        except Exception as error:  # noqa: BLE001
+            # A running node also continues after a command has failed.
             state.applied(self._index)
             self._losses.append(Loss("commands", op, str(self._index), f"it has failed: {describe(error)}"))
             return False, f"{op} failed: {describe(error)}".encode(errors="replace")

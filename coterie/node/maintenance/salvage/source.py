@@ -11,13 +11,13 @@ from pathlib import Path
 from typing import Final
 
 from coterie.actors.buffer.storage import Row
-from coterie.actors.disk.lmdb_env import KEY_FORMAT, KEY_INCARNATION, KEY_NODE, META, Identity, Layout, unpack_format, unseal
+from coterie.actors.disk.lmdb_format import KEY_FORMAT, KEY_INCARNATION, KEY_NODE, META, Identity, Layout, unpack_format, unseal
 from coterie.actors.disk.lmdb_view import LmdbView
 from coterie.actors.disk.os_errors import Inaccessible
 from coterie.actors.errors import StorageError
 from coterie.node.maintenance.salvage.losses import Unsalvageable
 
-KEPT_BYTES: Final = 2048  # of a damaged value, which may still show whose it was
+KEPT_BYTES: Final = 2048  # This many bytes of a damaged value are kept, since they may still show whose value it was.
 
 
 class Source:
@@ -29,7 +29,7 @@ class Source:
 
     def __init__(self, path: Path, layout: Layout, identity: Identity, dispensable: Container[bytes]) -> None:
         self.path = path
-        self.damaged: dict[str, list[Row]] = {}  # by table, as of its last complete read
+        self.damaged: dict[str, list[Row]] = {}  # This dict holds the damaged rows of each table, as of that table's last complete read.
         try:
             self._view = LmdbView.open(path, layout)
         except Inaccessible:
@@ -70,7 +70,7 @@ class Source:
                     raise StorageError(f"the pages of the table {table!r} are out of order")
                 last = key
                 yield key, body
-        if count != expected:  # LMDB may have followed a pointer to an outdated page, whose rows have valid checksums
+        if count != expected:  # LMDB may have followed a pointer to an outdated page, whose rows have valid checksums.
             raise Unsalvageable(f"{self.path}: the pages of the table {table!r} don't have its {expected} rows")
         self.damaged[table] = damaged
 

@@ -22,8 +22,8 @@ from typing import Final, NamedTuple
 import attrs
 
 from coterie.actors.disk.data_dir import DAMAGE_FILE, DataDir, locked_for_reading, make_directory, read_node, write_durably
-from coterie.actors.disk.flush import flush
-from coterie.actors.disk.lmdb_env import COPY_FILE, DATA_FILE, sync_directory
+from coterie.actors.disk.flush import flush, sync_directory
+from coterie.actors.disk.lmdb_format import COPY_FILE, DATA_FILE
 from coterie.actors.disk.rewriting import refuse_unfinished
 from coterie.actors.errors import StorageError
 from coterie.node.maintenance.check import check_directory
@@ -70,7 +70,7 @@ def salvage(directory: Path, buffer_path: Path | None, copy_to: Path, quorum_los
     work = copy_to.with_name(f"coterie-salvage-{identity.incarnation_id[:8]}-{directory.stat().st_ino}")
     with contextlib.closing(DataDir.open(directory, identity.node_id)), contextlib.ExitStack() as cleanup:
         with _explained(directory, "nothing was changed. " + ROOM):
-            shutil.rmtree(work, ignore_errors=True)  # of a run that was killed
+            shutil.rmtree(work, ignore_errors=True)  # A salvage that was killed may have left this directory.
             work.mkdir(mode=0o700)
             cleanup.callback(shutil.rmtree, work, ignore_errors=True)
             salvaged = _build(directory, buffer_path, work, quorum_lost, tell)

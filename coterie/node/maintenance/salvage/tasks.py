@@ -25,8 +25,9 @@ from coterie.state.tasks.lines import LINKS
 from coterie.state.tasks.records import DUE, EXPIRING, ORDER_BYTES, PLACES, TASKS
 from coterie.state.tasks.table import TaskTable
 
-PLACEHOLDER: Final = "\0lost"  # as a task's `trace`, which the task of its hook inherits
-STATES: Final[dict[int, TaskState]] = {0xF0: "waiting", 0xF1: "delayed", 0xF2: "succeeded", 0xF3: "failed"}  # by list
+PLACEHOLDER: Final = "\0lost"  # A placeholder for a lost task has this `trace`, which the task of its hook inherits.
+# This dict maps the code of each list of tasks to the state of those tasks.
+STATES: Final[dict[int, TaskState]] = {0xF0: "waiting", 0xF1: "delayed", 0xF2: "succeeded", 0xF3: "failed"}
 NEVER: Final = 1 << 62
 
 
@@ -36,13 +37,14 @@ class Tasks(Part):
         assert isinstance(state.tasks, TaskTable)
         self._tasks = state.tasks
         self._names = {text_key(name): name for name in state.tasks.queues}
-        self._lost: dict[str, TaskRecord] = {}  # the placeholders, as they began
-        self._unnamed = Counter({table: count for table, count in old.counts.items() if table[:1] == TASKS.letter})  # rows not yet found
-        self._unmatched: dict[str, None] = {}  # the tasks whose reported end has found no attempt
+        self._lost: dict[str, TaskRecord] = {}  # This dict holds the placeholders for lost tasks, as they were first created.
+        # This counts each table's rows that are not found yet.
+        self._unnamed = Counter({table: count for table, count in old.counts.items() if table[:1] == TASKS.letter})
+        self._unmatched: dict[str, None] = {}  # For these tasks, a reported end has matched no attempt.
 
     def load(self) -> Iterator[None]:
         old = self._old
-        rest = []  # the few tasks that the old indexes don't lead to
+        rest = []  # This list collects the few tasks that the old indexes don't lead to.
         for key, body in old.rows(TASKS.letter):
             self._unnamed[TASKS.letter + key[:-ORDER_BYTES]] -= 1
             task = self._with_arguments(TASKS.decode(body))
@@ -151,7 +153,7 @@ class Tasks(Part):
             if task is None or task.trace != PLACEHOLDER:
                 continue
             was_result = task_id in self._lost and self._lost[task_id].state == "succeeded"
-            if task.state in ("succeeded", "cancelled") and not was_result:  # it has ended since, and needs no arguments
+            if task.state in ("succeeded", "cancelled") and not was_result:  # The task has ended since, and needs no arguments.
                 tasks.put(replace(task, trace="", enqueued=task.enqueued or task.ended, due=min(task.due or NEVER, task.ended)))
                 continue
             tasks.delete(task)

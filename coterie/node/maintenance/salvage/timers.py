@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from coterie.node.maintenance.salvage.losses import Loss
 from coterie.node.maintenance.salvage.part import Remains
-from coterie.state.durable.commands import Message
+from coterie.state.durable.messages import Message
 from coterie.state.durable.table import ActorTable
 from coterie.state.durable.timers import DUE, NEVER, TIMERS, Due, Timer, due_key, timer_key
 from coterie.state.tables import text_key
@@ -24,9 +24,9 @@ class OldTimers:
         self._name = name
         self._new = actors.timers[name]
         self._prefix = TIMERS.letter + text_key(name)
-        self._unnamed = old.missing(self._prefix)  # lost timers that `_lost` lacks
-        self._lost: list[tuple[str, str]] = []  # keys, and names or ""
-        self._filed: dict[str, list[Due]] = {}  # the index rows of lost timers, by key
+        self._unnamed = old.missing(self._prefix)  # This many lost timers are not in `_lost`.
+        self._lost: list[tuple[str, str]] = []  # Each pair holds a lost timer's key, and its name or "".
+        self._filed: dict[str, list[Due]] = {}  # This dict holds the index rows of lost timers, by key.
         self.lost_from = NEVER
         self._lacks_pause = False
         for due in self.index() if self._unnamed else ():
@@ -54,7 +54,7 @@ class OldTimers:
 
     def add_pause(self, key: str, end: int) -> None:
         due = Due(end, key, "")
-        body = self._old.get(DUE.letter + text_key(self._name) + due_key(due))  # only this row has the length of the pause
+        body = self._old.get(DUE.letter + text_key(self._name) + due_key(due))  # Only the index row has the length of the pause.
         self._new.file(due if body is None else DUE.decode(body))
         self._lacks_pause |= body is None
 
@@ -81,7 +81,7 @@ class OldTimers:
         for key, name in dict.fromkeys(self._lost):
             if not name:
                 yield Loss("timers", self._name, key, "at least one of its timers is lost, and never arrives")
-            elif self._new.rows.get(timer_key(key, name)) is None:  # otherwise a later call has set it again
+            elif self._new.rows.get(timer_key(key, name)) is None:  # A timer that exists is not lost, since a later call has set it again.
                 yield Loss("timers", self._name, key, f"its timer {name!r} is lost, and never arrives")
         if self._unnamed > 0:
             yield Loss("timers", self._name, "", f"timers are lost, and never arrive: {self._unnamed}")

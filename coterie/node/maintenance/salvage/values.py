@@ -8,7 +8,8 @@ from collections.abc import Iterator
 from coterie.actors.buffer.storage import Row
 from coterie.node.maintenance.salvage.losses import Loss
 from coterie.node.maintenance.salvage.part import Part, Remains, first_texts
-from coterie.state.commands import Command, Delete, PutKey, of_row
+from coterie.state.codec import of_row
+from coterie.state.commands import Command, Delete, PutKey
 from coterie.state.map_tables import LETTER, SORTING_BYTES
 from coterie.state.maps import StoredValue
 from coterie.state.positions import BEGUN, NEXT, PREFIX, TOKEN
@@ -69,7 +70,7 @@ class Maps(Part):
                 continue
             text = "its position in this topic is lost, so it gets the retained records again"
             actor = self._state.actors.get(name.removeprefix(PREFIX))
-            if actor is not None and actor.state_bytes is not None:  # its state would count them twice
+            if actor is not None and actor.state_bytes is not None:  # The actor's state would count the repeated records twice.
                 actor.lost = f"its position in {key.removeprefix(NEXT)!r}"
                 text += ", after `coterie actors replace`"
             yield Loss("actors", name.removeprefix(PREFIX), key.removeprefix(NEXT), text)
@@ -88,10 +89,10 @@ class Stores(Part):
     def __init__(self, old: Remains, state: SharedState) -> None:
         super().__init__(old, state)
         self._stores = state.stores
-        self._unnamed: Counter[str] = Counter()  # lost entries, by store
-        self._digests: set[bytes] = set()  # of their stores and keys
-        self._lost: dict[tuple[str, str], str] = {}  # {store and key: what to report}
-        self._incomplete: dict[tuple[str, str], int] = {}  # {store and key of a group: its lost parts}
+        self._unnamed: Counter[str] = Counter()  # This counts the lost entries of each store.
+        self._digests: set[bytes] = set()  # These are the digests of the lost entries' stores and keys.
+        self._lost: dict[tuple[str, str], str] = {}  # This dict maps a store and a key to the text that reports their loss.
+        self._incomplete: dict[tuple[str, str], int] = {}  # This dict maps a group's store and key to the number of its lost parts.
 
     def load(self) -> Iterator[None]:
         old = self._old
@@ -113,7 +114,7 @@ class Stores(Part):
 
     def _load_group(self, name: str, group: Group) -> Iterator[None]:
         counts = dict(unpack(body) for _, body in self._old.rows(PARTS.letter + group.id + REASON))
-        rest = group.needed - sum(counts.values())  # the sum must stay, or the group would be complete too early
+        rest = group.needed - sum(counts.values())  # The sum must stay the same, or the group would be complete too early.
         if group.announced and "" not in counts:
             counts[""] = rest
         elif rest:

@@ -18,23 +18,12 @@ from coterie.state.commands import Command
 from coterie.state.durable import paths
 from coterie.state.durable.asks import Party
 from coterie.state.durable.cancels import mailbox_of
-from coterie.state.durable.commands import (
-    DROPPED,
-    ENDED_AT,
-    TIMED_WAITS,
-    Checkpoint,
-    EventKind,
-    FireTimers,
-    FireWaits,
-    Identity,
-    KeyCommits,
-    Output,
-    kind_of_wait,
-    size_of,
-)
+from coterie.state.durable.commands import Checkpoint, FireTimers, FireWaits, KeyCommits
 from coterie.state.durable.grants import Clock
 from coterie.state.durable.journal_entries import ENTRIES, Entry, Journal, journal_key
+from coterie.state.durable.journal_values import DROPPED, ENDED_AT, TIMED_WAITS, EventKind, kind_of_wait
 from coterie.state.durable.key_tables import Head
+from coterie.state.durable.messages import Identity, Output, size_of
 from coterie.state.durable.node_waits import OPEN_WAITS, OpenWait, due_of, outcome_for
 from coterie.state.durable.signals import SIGNALS
 from coterie.state.durable.table import ActorTable

@@ -29,7 +29,7 @@ from coterie.transport.interruptions import ignoring_errors, raise_if_interrupte
 from coterie.transport.logs import Log
 
 _log: Final = Log("coterie.payloads")
-_MAX_WARNINGS: Final = 100  # a recursive type has endless paths
+_MAX_WARNINGS: Final = 100  # The warnings are limited, because a recursive type has endless paths.
 
 
 class _Compared(NamedTuple):
@@ -45,7 +45,7 @@ class ExactCodec:
 
     Args:
         noun: The name of a value in errors.
-        limit: A value that 0.6.0 accepts gets no tags if they would exceed so many bytes.
+        limit: A value that comes back without tags gets none if they would exceed so many bytes.
         place: Where a warning says that the value is. The default is its type.
         is_state: Its JSON is stored byte for byte, so it can have the mark of `tagged_json`. It gets all defaults, and snapshots.
     """
@@ -65,7 +65,7 @@ class ExactCodec:
             if isinstance(error, NameError):
                 raise
         check_readable(self.shape, noun)
-        # These wait for the first value, because a model may name classes that are defined later.
+        # The writer and the reader are built for the first value, because a model may name classes that are defined later.
         self._simple: SimpleWriter | None = None
         self._read_untagged: Callable[[bytes], object] | None = None
 
@@ -80,23 +80,23 @@ class ExactCodec:
             if not is_tagged(data):
                 self._read_untagged = self._read_untagged or self._untagged_reader()
                 return self._read_untagged(data)
-        except Exception as error:  # noqa: BLE001 - `TagReader` knows more forms, and names the cause
+        except Exception as error:  # noqa: BLE001 - `TagReader` knows more forms, and names the cause.
             raise_if_interrupted(error)
         if self._is_state and is_unmarked(data):
-            with ignoring_errors():  # the attempt with tags names the cause
+            with ignoring_errors():  # Errors are ignored, because the later attempt with tags reports the cause.
                 value = TagReader(has_tags=False).read(self.shape, None, data)
-                if count(self.untagged(value)) == count(data):  # a type that drops the key has not written it
+                if count(self.untagged(value)) == count(data):  # If the type drops the tag's key, that type did not write the key as data.
                     return value
         try:
             return bytes(data) if self._is_raw else TagReader().read(self.shape, None, data)
-        except Exception as error:  # noqa: BLE001 - the application's type can raise anything
+        except Exception as error:  # noqa: BLE001 - The application's type can raise anything.
             raise_if_interrupted(error)
             raise UndecodablePayload(explain(error)) from None
 
     def copier(self, data: bytes) -> Callable[[], Any]:
         """Return the quickest way to repeat a `decode` that has succeeded."""
         if self._read_untagged is not None and not is_tagged(data):
-            with ignoring_errors():  # then `decode` has needed another form
+            with ignoring_errors():  # If this read fails, `decode` has used another form.
                 self._read_untagged(data)
                 return partial(self._read_untagged, data)
         return partial(self.decode, data)
@@ -123,7 +123,7 @@ class ExactCodec:
         Raises InvalidRequest.
         """
         if not self._is_raw:
-            with ignoring_errors():  # `payloads` names the cause
+            with ignoring_errors():  # Errors are ignored, because `payloads.encode` below reports the cause.
                 return self._with_tags(value, keeps_tags)
         return payloads.encode(value)
 
@@ -135,7 +135,7 @@ class ExactCodec:
         """Encode a value without tags or checks. Returns b"" if that fails."""
         try:
             return self._released(value) if self._is_raw and self._released else untagged_writer(self.shape)(value)
-        except Exception as error:  # noqa: BLE001 - the application's serializers can raise anything
+        except Exception as error:  # noqa: BLE001 - The application's serializers can raise anything.
             raise_if_interrupted(error)
             return b""
 
@@ -149,26 +149,23 @@ class ExactCodec:
             return []
         return [] if (again := self.unchecked(value)) == data else lost_paths(data, again)
 
-    def write(
-        self, value: object, for_0_6: bool = False, outlasts_code: bool = True, before: Snapshot | None = None, room: int = 0
-    ) -> Written:
+    def write(self, value: object, outlasts_code: bool = True, before: Snapshot | None = None, room: int = 0) -> Written:
         """Encode a value, and warn once of each conversion. Raises InvalidRequest.
 
         Args:
-            for_0_6: Use no tags if version 0.6.0 accepts the value.
             outlasts_code: Name the members of a union even if their fields tell them apart today.
             before: The snapshot of an earlier version of the value.
             room: The bytes that this value may have, if those are more than the limit.
         """
         room = room or self._limit
-        simple = self._if_simple(value, for_0_6, before)
-        if simple is not None and len(simple.data) <= room:  # otherwise it may fit without its tags
+        simple = self._if_simple(value, before)
+        if simple is not None and len(simple.data) <= room:  # A value that is too large may still fit without its tags.
             return simple
-        written = self._best(value, for_0_6, outlasts_code, room)
+        written = self._best(value, outlasts_code, room)
         if written.differences.unset:
             for instance, name in written.differences.unset:
                 vars(instance)[name] = getattr(instance, name)
-            written = self._best(value, for_0_6, outlasts_code, room)
+            written = self._best(value, outlasts_code, room)
         for path, text in written.differences.conversions.items():
             if path not in self._warned and len(self._warned) < _MAX_WARNINGS:
                 self._warned.add(path)
@@ -177,7 +174,7 @@ class ExactCodec:
             return Written(written.data, written.copy, None)
         return Written(written.data, value, written.differences.snapshot() if self._is_state else None)
 
-    def _best(self, value: object, for_0_6: bool, outlasts_code: bool, room: int) -> _Compared:
+    def _best(self, value: object, outlasts_code: bool, room: int) -> _Compared:
         data = self.untagged(value)
         plain = self._if_whole(value, data, self.decode)
         if plain is not None:
@@ -185,8 +182,6 @@ class ExactCodec:
             plain.differences.mendable += self._is_state and any(map(omits_defaults, plain.differences.classes))
             if not plain.differences.mendable:
                 return plain
-        if for_0_6 and (old := self._if_released(value, data, plain)) is not None:
-            return old
         try:
             tagged = self._tagged(value)
         except InvalidRequest:
@@ -202,7 +197,7 @@ class ExactCodec:
         return tagged
 
     def _if_released(self, value: object, data: bytes, plain: _Compared | None) -> _Compared | None:
-        """Return the form without tags if version 0.6.0 accepts the value."""
+        """Return the form without tags, if the value comes back from it."""
         if (old := self._if_whole(value, data, untagged_reader(self.shape))) is None:
             return None
         if plain is None and is_tagged(data) and not self._keeps_keys(data):
@@ -216,20 +211,20 @@ class ExactCodec:
             return count(self.untagged(self.decode(data))) == count(data)
         return False
 
-    def _if_simple(self, value: object, for_0_6: bool = False, before: Snapshot | None = None) -> Written | None:
+    def _if_simple(self, value: object, before: Snapshot | None = None) -> Written | None:
         """Skip the comparison if all classes are as declared, and run no code."""
         try:
             if self._simple is None:
                 if self._is_state:
                     warn_of_shared_attributes(self.shape)
                 self._simple = SimpleWriter(self.shape, self._is_state)
-            return self._simple.write(value, for_0_6, before) if self._released else None
-        except Exception as error:  # noqa: BLE001 - the full check names the cause
+            return self._simple.write(value, before) if self._released else None
+        except Exception as error:  # noqa: BLE001 - The full check reports the cause of the error.
             raise_if_interrupted(error)
             return None
 
     def _if_whole(self, value: object, data: bytes, read: Callable[[bytes], object] | None) -> _Compared | None:
-        with ignoring_errors():  # the attempt with tags names the cause
+        with ignoring_errors():  # Errors are ignored, because the later attempt with tags reports the cause.
             if read is not None and not (written := self._compared(value, data, read(data))).differences.loss:
                 return written
         return None
@@ -244,12 +239,12 @@ class ExactCodec:
             written = self._compared(value, data, self.decode(data))
         except RecursionError:
             raise InvalidRequest(f"the {self._noun} contains itself, or is nested too deeply; refer to its parts by ids") from None
-        except Exception as error:  # noqa: BLE001 - the application's type can raise anything
+        except Exception as error:  # noqa: BLE001 - The application's type can raise anything.
             raise_if_interrupted(error)
             if self._is_raw and self._released is not None:
                 self._released(value)
             if not is_tagged(data) and self._released is not None and self.untagged(value):
-                self._released(value)  # it knows more causes, such as a secret
+                self._released(value)  # This encoder raises a more exact error for some causes, such as a secret.
             problem = str(error) if isinstance(error, UndecodablePayload) else explain(error)
             raise InvalidRequest(
                 f"the {self._noun} doesn't fit the type {self.shape}: {problem}; correct the value or its annotation"

@@ -36,7 +36,7 @@ class Container(NamedTuple):
         """Make one from a dict or a list."""
         if self.cls is defaultdict:
             return defaultdict(self.factory, items)
-        if self.cls is deque:  # items that were stored under a larger bound stay
+        if self.cls is deque:  # The bound grows to keep items that were stored under a larger bound.
             return deque(items, None if self.maxlen is None else max(self.maxlen, len(items)))
         return self.cls(items)
 
@@ -92,7 +92,7 @@ def _special(value: object) -> Container | None:
 @lru_cache(maxsize=4096)
 def _made_by(factory: Callable[[], object]) -> Container | None:
     made = None
-    with ignoring_errors():  # the factory belongs to the application, and may need arguments
+    with ignoring_errors():  # The factory belongs to the application, and may need arguments.
         made = factory()
     return _special(made)
 

@@ -15,7 +15,8 @@ from coterie.sdk.payloads.shapes import Shape, has_fields, is_struct, keys_of
 from coterie.transport.logs import Log
 
 _log: Final = Log("coterie.payloads")
-_OF_LIBRARIES: Final = ("__", "_field_defaults", "_sa_", "model_config", "model_fields", "model_computed_fields")  # prefixes
+# Attributes with these prefixes belong to Python or to libraries.
+_OF_LIBRARIES: Final = ("__", "_field_defaults", "_sa_", "model_config", "model_fields", "model_computed_fields")
 
 
 def omits_defaults(cls: Any) -> bool:
@@ -41,7 +42,7 @@ def _check_attributes(cls: type) -> None:
 
 
 def _is_mutable(cls: Any) -> bool:
-    if hasattr(cls, "__get__"):  # a descriptor is behaviour, even if it is a dataclass, as pydantic's validators are
+    if hasattr(cls, "__get__"):  # A descriptor is behaviour and not data, even if it is a dataclass, as pydantic's validators are.
         return False
     return issubclass(cls, (MutableSequence, MutableMapping, MutableSet)) or (has_fields(cls) and cls.__hash__ is None)
 

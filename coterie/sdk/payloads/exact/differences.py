@@ -31,7 +31,7 @@ _PLAIN: Final = frozenset({type(None), bool, int, float, str, bytes, Decimal, uu
 _IMMUTABLE: Final = (enum.Enum, dt.datetime, dt.time, *AS_TEXT)
 _CONTAINERS: Final = (dict, list, tuple, set, frozenset, deque)
 _FACTORY: Final = "would come back with another default_factory; give its field a default with this factory, or use a plain dict"
-_ZONE: Final = "comes back with a fixed offset in place of its zone and fold; use a ZoneInfo, and upgrade all nodes of 0.6.0"
+_ZONE: Final = "comes back with a fixed offset in place of its zone and fold; use a ZoneInfo"
 
 Column = Sequence[object]
 
@@ -52,12 +52,12 @@ class Snapshot:
         dicts: list[Collection[object]],
         times: dict[int, object],
     ) -> None:
-        self.times = times  # the tagged JSON of some of its parts, by their `id`
+        self.times = times  # This maps the `id` of each datetime that needs a tag to its tagged JSON.
         self._value = value
         self._containers = containers
         self._dicts = dicts
         self._holders = [*instances, *containers]
-        # Each holder's direct parts, also its class and default factory. A dict may leave out keys that are text.
+        # The referents are each holder's direct parts, its class and its default factory. A dict may leave out keys that are text.
         self._parts = gc.get_referents(*self._holders)
         self._keys = list(chain.from_iterable(dicts))
         self._lengths = list(map(len, containers))
@@ -105,9 +105,9 @@ class Differences:
         self.classes: set[type] = set()
         self._value = value
         self._instances: list[object] = []
-        self._containers: list[Collection[object]] = []  # those that can change, also the `__dict__` of each instance
+        self._containers: list[Collection[object]] = []  # These are the mutable containers, including the `__dict__` of each instance.
         self._dicts: list[Collection[object]] = []
-        self._is_opaque = False  # whether a part can change without a trace in a snapshot
+        self._is_opaque = False  # This is true if a part can change in a way that a snapshot can't detect.
         try:
             self._column([value], [copy], path)
         except Loss as loss:
@@ -145,7 +145,8 @@ class Differences:
             self._collections(cls, cast("Sequence[Collection[object]]", values), cast("Sequence[Collection[object]]", copies), path)
 
     def _leaves(self, cls: type, other: type, values: Column, copies: Column, path: str) -> None:
-        if values != copies and not (cls is other is Decimal and list(map(str, values)) == list(map(str, copies))):  # NaN equals nothing
+        # Decimals are also compared as text, because NaN equals nothing.
+        if values != copies and not (cls is other is Decimal and list(map(str, values)) == list(map(str, copies))):
             for value in values:
                 refuse_masked(value, path)
             raise Loss(_changed(cls, other, path))
@@ -265,7 +266,7 @@ class Differences:
             self._containers.append(own)
             self._dicts.append(own)
             for name, part in own.items():
-                if _lacks_equality(type(part)) and type(part) is type(others.get(name)):  # such as a lock
+                if _lacks_equality(type(part)) and type(part) is type(others.get(name)):  # Some objects, such as locks, can't be compared.
                     continue
                 if name not in others or part != others[name]:
                     raise Loss(f"{path}.{name} {_PRIVATE}")
@@ -326,9 +327,9 @@ def same_factory(one: object, other: object) -> bool:
 
 class _Fields(NamedTuple):
     compared: tuple[str, ...]
-    derived: tuple[str, ...]  # fields that may differ, such as caches
-    known: frozenset[str]  # all attributes that an instance may have
-    hides_parts: bool  # from the garbage collector
+    derived: tuple[str, ...]  # These fields, such as caches, may differ between a value and its copy.
+    known: frozenset[str]  # An instance may have only these attributes.
+    hides_parts: bool  # This is true if the class hides its parts from the garbage collector.
     with_class_default: tuple[str, ...]
 
 

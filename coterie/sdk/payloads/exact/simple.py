@@ -24,10 +24,10 @@ from coterie.sdk.payloads.shapes import Shape, is_pydantic, is_struct
 from coterie.sdk.payloads.shortcuts import _SHALLOW, JSON_LEAVES, _NoShortcut, _Source
 from coterie.sdk.payloads.writing import may_have_long_number, write
 
-_WORTH_A_SNAPSHOT: Final = 512  # bytes. Writing a smaller state again costs about as much as taking and checking a snapshot
+_WORTH_A_SNAPSHOT: Final = 512  # Below this many bytes, writing a state again costs about as much as taking and checking a snapshot.
 
 Containers = list[Collection[object]]
-Times = dict[int, object]  # the tagged JSON of each time that needs one, by its `id`
+Times = dict[int, object]  # `Times` maps the `id` of each datetime that needs a tag to its tagged JSON.
 
 
 class SimpleWriter:
@@ -44,23 +44,23 @@ class SimpleWriter:
         self._test: Callable[..., bool] = eval(f"lambda value, instances, slotted, lists, dicts, moments: {test}", source.names)
         self._spell: Callable[[object, Times], object] = eval(f"lambda value, times: {source.spelled(shape, 'value')}", source.names)
 
-    def write(self, value: object, for_0_6: bool, before: Snapshot | None) -> Written | None:
+    def write(self, value: object, before: Snapshot | None) -> Written | None:
         """Return None, or raise any error, if the value needs the full comparison."""
-        instances: list[object] = []  # each has its `__dict__` in `dicts`, which identifies it
+        instances: list[object] = []  # Each instance has its `__dict__` in `dicts`, and that dict identifies the instance.
         slotted: list[object] = []
-        lists: Containers = []  # and sets
+        lists: Containers = []  # This list collects sets too.
         dicts: Containers = []
         moments: list[dt.datetime] = []
         if not self._test(value, instances, slotted, lists, dicts, moments):
             return None
         holders = [*slotted, *lists, *dicts]
-        if len(set(map(id, holders))) < len(holders):  # one object stands in two places
+        if len(set(map(id, holders))) < len(holders):  # One object appears in two places of the value.
             return None
         times = _tagged_times(moments, before.times if before else {}) if moments else {}
         if not times and not self._omits_defaults:
             data = self._untagged(value)
             has_foreign_tags = tags.is_tagged(data)
-        elif self._is_state and not for_0_6:
+        elif self._is_state:
             data = marked(write(self._spell(value, times)))
             has_foreign_tags = tags.count(data) != sum(map(times.__contains__, map(id, moments)))
         else:
@@ -83,7 +83,7 @@ def _tagged_times(moments: list[dt.datetime], known: Times) -> Times:
 
 def _tag_of(moment: dt.datetime) -> msgspec.Raw | None:
     zone = moment.tzinfo
-    has_key = type(zone) is ZoneInfo and zone is ZoneInfo(zone.key)  # one from a file may claim any key
+    has_key = type(zone) is ZoneInfo and zone is ZoneInfo(zone.key)  # A zone that was loaded from a file may claim any key.
     if not has_key and not (is_fixed_offset(zone) and not (moment.utcoffset() or dt.timedelta()).microseconds):
         raise _NoShortcut
     if (extras := zone_of(moment)) is None:
@@ -101,7 +101,7 @@ def _is_json(value: Any, lists: Containers, dicts: Containers, depth: int = _SHA
         lists.append(value)
     else:
         return cls in JSON_LEAVES or (cls is float and value - value == 0)
-    for part in value:  # noqa: SIM110 - a generator is slower
+    for part in value:  # noqa: SIM110 - `all` with a generator would be slower.
         if type(part) not in JSON_LEAVES and not (depth and _is_json(part, lists, dicts, depth - 1)):
             return False
     return True
@@ -129,7 +129,8 @@ class _ExactSource(_Source):
             test = f"{self._name(frozenset({shape.arg(0).cls}).issuperset)}(map(type, {value}))"
         else:
             test = super()._parts(shape, value)
-        if issubclass(shape.cls, tuple) or test == self._plain(value):  # `is_json` collects it
+        # A tuple is immutable, and `is_json` collects plain containers itself.
+        if issubclass(shape.cls, tuple) or test == self._plain(value):
             return test
         found = {list: "lists", set: "lists", dict: "dicts"}.get(shape.cls, "instances" if shape.cls.__dictoffset__ else "slotted")
         return f"{test} and not {found}.append({value})"
@@ -144,7 +145,7 @@ class _ExactSource(_Source):
         in_dict = [name for name in shape.fields if not isinstance(getattr(cls, name, None), MemberDescriptorType)]
         tests = [f"(len({own} := {value}.__dict__) == {len(in_dict)} or {own}.keys() <= {self._name(fields.known)})"]
         for name, field in shape.fields.items():
-            # A default that only the class has raises KeyError here. It would not be written.
+            # A default that only the class has raises KeyError here, because that default would not be written.
             tests.append(self.test(field.shape, f"{own}[{name!r}]" if name in in_dict else f"{value}.{name}"))
         return [*tests, f"not dicts.append({own})"]
 

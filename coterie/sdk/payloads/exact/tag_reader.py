@@ -74,8 +74,8 @@ class TagReader:
     """Reads one value. Raises the errors of `MISMATCH`, and those of the type."""
 
     def __init__(self, has_tags: bool = True) -> None:
-        self._has_tags = has_tags  # False: their key is data like any other
-        self._named: dict[tuple[Shape, str], list[Shape]] = {}  # not for longer, because an import may add a subclass
+        self._has_tags = has_tags  # If this is false, the key of a tag is data like any other key.
+        self._named: dict[tuple[Shape, str], list[Shape]] = {}  # This cache lasts for one value only, because an import may add a subclass.
 
     def read(self, shape: Shape, default: Container | None, given: bytes | msgspec.Raw) -> object:
         data = bytes(given).strip()
@@ -227,7 +227,7 @@ class TagReader:
         for name in shape.fields:
             if name not in tagged:
                 restore_field(model, shape, name)
-            elif getattr(model, name) == tagged[name]:  # validation makes plain copies of containers
+            elif getattr(model, name) == tagged[name]:  # The tagged value is put back, because validation makes plain copies of containers.
                 vars(model)[name] = tagged[name]
         return model
 

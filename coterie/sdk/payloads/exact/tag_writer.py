@@ -52,7 +52,7 @@ class TagWriter:
 
     def __init__(self, keeps_tags: bool = False) -> None:
         self._keeps_tags = keeps_tags
-        self._models = 0  # around the current part
+        self._models = 0  # This many pydantic models enclose the current part.
         self._tags = 0
 
     def write(self, value: object, shape: Shape) -> bytes:
@@ -75,7 +75,7 @@ class TagWriter:
         cls: type = type(value)
         if isinstance(value, float) and not math.isfinite(value):
             raise ValueError("JSON has no NaN or infinity, so use None or a Decimal")
-        as_stored = self._keeps_tags and is_plain(value)  # it may stand for any member of a union
+        as_stored = self._keeps_tags and is_plain(value)  # A plain stored value may stand for any member of a union.
         if as_stored or cls in _SCALARS or cls is float:
             return self._tag("str", {tags.VALUE: value}) if cls is str and not as_stored and _has_other_text(shape) else value
         if self._keeps_tags and type(value) is dict and tags.CLASS in value:
@@ -100,7 +100,7 @@ class TagWriter:
             if ways:
                 return self._first_fitting(shape, value, ways, default)
             if alike := [each for each in members if (made := declared(each)) and issubclass(made.cls, dict) == isinstance(value, dict)]:
-                return self._items(alike[0], default, value)  # such as a list that `migrate_state` gives for a deque
+                return self._items(alike[0], default, value)  # For example, `migrate_state` may give a list for a deque.
         raw = msgspec.Raw(write(value))
         if in_union and (fitting := [each for each in members if each.cls is cls] or [e for e in members if e.cls in cls.__mro__]):
             return self._tag(tags.name_of(fitting[0].cls), {tags.VALUE: raw})
@@ -108,7 +108,7 @@ class TagWriter:
 
     def _already_tagged(self, shape: Shape, value: Mapping[str, object]) -> object:
         """Write a part of a stored state, into which `migrate_state` may have put values."""
-        with contextlib.suppress(ValueError):  # the reader reports an unknown name
+        with contextlib.suppress(ValueError):  # The reader reports an unknown name.
             if tags.VALUE not in value:
                 return self._record(tags.named(shape, str(value[tags.CLASS]))[0], False, value)
         return value
@@ -125,7 +125,8 @@ class TagWriter:
     def _instance(self, shape: Shape, needs_tag: bool, value: object) -> object:
         cls = shape.cls
         body: object
-        needs_tag |= any(field.key == tags.CLASS for field in shape.fields.values())  # a tag around that key keeps it data
+        # A field that has the tag's key remains data only inside another tag.
+        needs_tag |= any(field.key == tags.CLASS for field in shape.fields.values())
         if is_model(cls):
             needs_tag |= tags.CLASS in (getattr(value, "__pydantic_extra__", None) or ())
             before = self._tags
@@ -161,7 +162,7 @@ class TagWriter:
         tagged: dict[str, object] = {}
         for name, field in shape.fields.items():
             before = self._tags
-            with contextlib.suppress(*MISMATCH):  # pydantic knows further types
+            with contextlib.suppress(*MISMATCH):  # If this fails, pydantic writes the field, because it knows more types.
                 if not _is_left_out(shape.cls, name):
                     part = self._at(f".{name}", field.shape, defaults.get(name), getattr(model, name))
                     if self._tags > before:
@@ -189,7 +190,7 @@ class TagWriter:
         if isinstance(value, dict):
             if isinstance(value, defaultdict) and default is not None and not same_factory(value.default_factory, default.factory):
                 needs_tag = extras[tags.DECLARED] = True
-            if self._models and isinstance(value, OrderedDict):  # pydantic may ignore `move_to_end`
+            if self._models and isinstance(value, OrderedDict):  # pydantic may ignore `move_to_end`.
                 needs_tag |= list(value) != list(dict.keys(value))
             needs_tag |= isinstance(body, list) or tags.CLASS in value
         elif isinstance(value, deque):

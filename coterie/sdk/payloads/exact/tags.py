@@ -19,12 +19,13 @@ from coterie.sdk.payloads import class_name
 from coterie.sdk.payloads.reading import read_json
 from coterie.sdk.payloads.shapes import Shape, has_fields, is_model, is_struct, tag_of
 
-CLASS: Final = TAG_KEY  # names the class. Applications use keys such as `$class` and `$type` in their own data
+CLASS: Final = TAG_KEY  # The value of this key names the class. Applications use keys such as `$class` and `$type` in their own data.
 VALUE: Final = "$value"
-MAXLEN: Final = "$maxlen"  # of a deque
-DECLARED: Final = "$declared"  # true: a defaultdict has the factory of its annotation, not that of its field's default
-ZONE: Final = "$zone"  # the key of a ZoneInfo
-ZONE_NAME: Final = "$zone_name"  # the name of a fixed offset
+MAXLEN: Final = "$maxlen"  # This key holds the `maxlen` of a deque.
+# If this key is true, a defaultdict has the factory of its annotation, not the factory of its field's default.
+DECLARED: Final = "$declared"
+ZONE: Final = "$zone"  # This key holds the `key` of a ZoneInfo.
+ZONE_NAME: Final = "$zone_name"  # This key holds the name of a fixed offset.
 FOLD: Final = "$fold"
 
 _MARK: Final = f'"{CLASS}"'.encode()
@@ -32,7 +33,7 @@ _MARK: Final = f'"{CLASS}"'.encode()
 
 def is_tagged(data: bytes) -> bool:
     """Return whether JSON may have a tag at any depth."""
-    return b"$" in data and _MARK in data  # the search for one byte is much faster
+    return b"$" in data and _MARK in data  # The search for one byte comes first, because it is much faster.
 
 
 def count(data: bytes) -> int:
@@ -44,7 +45,7 @@ def name_of(cls: type) -> str:
 
 
 def names_of(cls: type) -> set[str]:
-    former = vars(cls).get("__former_names__", ())  # a subclass doesn't inherit them
+    former = vars(cls).get("__former_names__", ())  # A subclass doesn't inherit the former names.
     return {name_of(cls), *([former] if isinstance(former, str) else former)}
 
 

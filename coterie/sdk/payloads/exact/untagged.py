@@ -42,7 +42,7 @@ def untagged_writer(shape: Shape) -> Callable[[object], bytes]:
         if has_fixed:
             set_fixed_fields(value)
         if adapter is not None and type(value) is list and set(map(type, value)) == {shape.args[0].cls}:
-            with contextlib.suppress(ValueError):  # `write` knows more types
+            with contextlib.suppress(ValueError):  # If the adapter fails, `write` takes over, because it knows more types.
                 return adapter.dump_json(value, by_alias=True, round_trip=True)
         return write(value)
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from coterie.sdk.calls.hooks import Hooks
     from coterie.taskqueue.tasks.invocation import Definition
 
-HOOKS: Final = ("before_enqueue", "around_task")  # an `on_task_failed` hook is a task of its own
+HOOKS: Final = ("before_enqueue", "around_task")  # `on_task_failed` is not listed, because such a hook is a task of its own.
 
 
 class Module(NamedTuple):
@@ -31,9 +31,9 @@ class Module(NamedTuple):
 class Reference(NamedTuple):
     """A job, a task or a hook."""
 
-    kind: str  # `job`, `task`, or the name of the hook's decorator
+    kind: str  # The kind is `job`, `task`, or the name of the hook's decorator.
     name: str
-    function: tuple[str, str]  # its module and its qualified name
+    function: tuple[str, str]  # The pair holds the function's module and its qualified name.
     tz: tzinfo | None = None
 
 
@@ -69,7 +69,7 @@ def module_of(what: object, function: object, origin: Origin, hook: bool = False
 
 def describe(known: Origins, own_hooks: Hooks, definitions: list[Definition]) -> Application:
     """Return what a child needs for some functions. Raises InvalidRequest."""
-    if getattr(sys, "frozen", False):  # `sys.executable` is the application, which would start itself again and again
+    if getattr(sys, "frozen", False):  # `sys.executable` is the application, which would start itself again and again.
         raise InvalidRequest(f"a frozen application can't start a child process for {definitions[0]}; remove process=True")
     names = [known.own.module] if known.own.is_repeated() else []
     references, hooks = [], []

@@ -6,34 +6,27 @@ No two children share one, so a kill in the middle of a message harms no other c
 from __future__ import annotations
 
 import collections
-import io
 import pickle
-import pkgutil
 import selectors
 import socket
 import threading
-from collections.abc import Callable
 from typing import Any, Final
 
 from coterie.actors.host_process import forks
 
-SMALL: Final = 2048  # bytes of a message that fits into the socket's buffer, even on macOS and behind a few others
-QUIETLY: Final = getattr(socket, "MSG_NOSIGNAL", 0)  # a server that embeds Python may not ignore SIGPIPE
+SMALL: Final = 2048  # A message of up to this many bytes fits into the socket's buffer, even on macOS and behind a few other messages.
+QUIETLY: Final = getattr(socket, "MSG_NOSIGNAL", 0)  # This flag prevents SIGPIPE, which a server that embeds Python may not ignore.
 
 
 class Channel:
-    """Any thread may send, and one receives. An ended peer gets nothing.
+    """Any thread may send, and one receives. An ended peer gets nothing."""
 
-    Args:
-        path_in_peer: Returns the path that a module has at the other end, if that runs an earlier version.
-    """
-
-    def __init__(self, sock: socket.socket, path_in_peer: Callable[[str], str] | None = None) -> None:
-        self._path_in_peer = path_in_peer
-        sock.settimeout(None)  # the application may have called `socket.setdefaulttimeout`
+    def __init__(self, sock: socket.socket) -> None:
+        sock.settimeout(None)  # The application may have called `socket.setdefaulttimeout`.
         self._sock = sock
-        self._lock = threading.RLock()  # a signal handler may log
-        self._unsent: collections.deque[tuple[bytes, list[int]]] = collections.deque()  # with the sizes of the parts that are sent
+        self._lock = threading.RLock()  # The lock is reentrant, because a signal handler may log.
+        # Each message is stored with the sizes of its parts that are already sent.
+        self._unsent: collections.deque[tuple[bytes, list[int]]] = collections.deque()
         self._sending = False
         self._unread = bytearray()
 
@@ -42,10 +35,11 @@ class Channel:
 
         If a signal handler raises meanwhile, as for an alarm of the application, the next call sends the rest.
         """
-        data = _framed(message, self._path_in_peer)
+        data = _framed(message)
         with self._lock:
             self._unsent.append((data, []))
-            while self._unsent and not self._sending:  # otherwise this call has interrupted another one
+            # If `_sending` is set, this call has interrupted another call, which sends the message.
+            while self._unsent and not self._sending:
                 try:
                     self._sending = True
                     self._write_all()
@@ -54,7 +48,7 @@ class Channel:
 
     def send_soon(self, message: object) -> None:
         """Send a message without waiting. Don't mix this with `send`."""
-        data = _framed(message, self._path_in_peer)
+        data = _framed(message)
         with self._lock:
             self._unsent.append((data, []))
             if len(self._unsent) > 1:
@@ -64,7 +58,7 @@ class Channel:
                 return
         try:
             forks.own_thread("coterie/child-writer", self._write_all).start()
-        except RuntimeError:  # the system refused to create a thread
+        except RuntimeError:  # The system refused to create a thread.
             self._write_all()
 
     def _write_all(self) -> None:
@@ -75,7 +69,7 @@ class Channel:
                     # One call sends and counts, so no signal handler can run between the two.
                     sent.extend(map(self._sock.send, [memoryview(data)[offset:]], [QUIETLY]))
             except OSError as error:
-                if isinstance(error, TimeoutError):  # the socket has no timeout, so a signal handler has raised it
+                if isinstance(error, TimeoutError):  # The socket has no timeout, so a signal handler has raised this error.
                     raise
             with self._lock:
                 self._unsent.popleft()
@@ -94,7 +88,7 @@ class Channel:
                 return None
             unread += data
         frame = unread[4:end]
-        del unread[:end]  # first, so that a frame that is no message costs only itself
+        del unread[:end]  # The frame is removed first, so that an invalid frame doesn't block the later ones.
         return pickle.loads(frame)
 
     def is_silent(self, seconds: float) -> bool:
@@ -116,24 +110,6 @@ class Channel:
         self._sock.close()
 
 
-class _RenamingPickler(pickle.Pickler):
-    """Names each class by the path that its module has in an earlier version."""
-
-    def __init__(self, file: io.BytesIO, path_in_peer: Callable[[str], str]) -> None:
-        super().__init__(file, pickle.HIGHEST_PROTOCOL)
-        self._path_in_peer = path_in_peer
-
-    def reducer_override(self, value: object) -> Any:
-        if isinstance(value, type) and (path := self._path_in_peer(value.__module__)) != value.__module__:
-            return pkgutil.resolve_name, (f"{path}:{value.__qualname__}",)
-        return NotImplemented
-
-
-def _framed(message: object, path_in_peer: Callable[[str], str] | None) -> bytes:
-    if path_in_peer is None:
-        data = pickle.dumps(message, pickle.HIGHEST_PROTOCOL)
-    else:
-        file = io.BytesIO()
-        _RenamingPickler(file, path_in_peer).dump(message)
-        data = file.getvalue()
+def _framed(message: object) -> bytes:
+    data = pickle.dumps(message, pickle.HIGHEST_PROTOCOL)
     return len(data).to_bytes(4) + data

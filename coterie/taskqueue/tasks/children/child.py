@@ -46,7 +46,8 @@ class Child:
             code = _MAIN.format(path=list(map(str, sys.path)), channel=theirs.fileno())
             command = [interpreter(), *_interpreter_options(), "-c", code]
             try:
-                # -S: a `sitecustomize` may start threads. A session of its own: the guard must outlive a kill of the worker's group.
+                # `-S` skips `sitecustomize`, which may start threads.
+                # The guard gets its own session, because it must outlive a kill of the worker's group.
                 self._guard = subprocess.Popen(
                     [interpreter(), "-S", "-P", _GUARD, str(os.getpid()), *map(str, descriptors), *command],
                     stdin=subprocess.DEVNULL,
@@ -62,7 +63,7 @@ class Child:
         """Let the guard kill the child's process group. The earliest deadline applies."""
         if (deadline := time.monotonic() + seconds) < self._deadline:
             self._deadline = deadline
-            self._send(seconds + 0.001)  # never earlier than `_deadline`, despite rounding
+            self._send(seconds + 0.001)  # The extra millisecond keeps the kill from coming before `_deadline`, despite rounding.
 
     def spare(self) -> bool:
         """Withdraw the deadline. Returns False if that may have been too late."""
@@ -81,7 +82,7 @@ class Child:
         Returns how, as a text that follows "the process".
         """
         line = self._read_line()
-        if not line and self.pid:  # somebody has killed the guard
+        if not line and self.pid:  # Without a last line, the guard itself was killed.
             with contextlib.suppress(OSError):
                 os.killpg(self.pid, signal.SIGKILL)
         code = self._guard.wait()
@@ -102,16 +103,17 @@ class Child:
 
 def _interpreter_options() -> list[str]:
     """Return the options with which this interpreter was started."""
-    options: list[str] = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]  # those that `multiprocessing` passes on
+    # `multiprocessing` passes the same options to its children.
+    options: list[str] = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]
     for name, value in sys._xoptions.items():
         options += ["-X", name if value is True else f"{name}={value}"]
-    if getattr(sys.__stdout__, "write_through", False):  # `sys.flags` doesn't have it
+    if getattr(sys.__stdout__, "write_through", False):  # `sys.flags` doesn't show the option `-u`.
         options.append("-u")
     return [*(each for each in options if each != "-i"), "--check-hash-based-pycs", _imp.check_hash_based_pycs]
 
 
 def _forget_parent() -> None:
-    for child in tuple(_open):  # a fork's copy of a socket would hide the end of the worker
+    for child in tuple(_open):  # A fork's copy of a socket would hide the end of the worker.
         child._close()
 
 

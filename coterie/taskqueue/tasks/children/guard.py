@@ -14,10 +14,10 @@ import socket
 import sys
 import time
 
-CHECK_INTERVAL = 0.5  # seconds between checks that the worker lives, because a fork of the worker may keep CONTROL open
-SWEEP_PATIENCE = 5.0  # seconds for killed subprocesses to end; one may belong to another user, or wait for a disk
-TRACKER_PATIENCE = 2.0  # seconds for a resource tracker to free what the child has left
-TRACKER = b".resource_tracker import main"  # in the command line of one
+CHECK_INTERVAL = 0.5  # The guard checks at this interval, in seconds, that the worker lives. A fork of the worker may keep CONTROL open.
+SWEEP_PATIENCE = 5.0  # Killed subprocesses have this many seconds to end. A subprocess may belong to another user, or wait for a disk.
+TRACKER_PATIENCE = 2.0  # A resource tracker has this many seconds to free what the child has left.
+TRACKER = b".resource_tracker import main"  # The command line of a resource tracker contains this text.
 PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
 
 
@@ -26,24 +26,25 @@ def main() -> None:
     control.set_inheritable(False)
     woken, wake = os.pipe()
     os.set_blocking(wake, False)
-    # A service manager signals all processes of a service. Handlers, because an ignored signal would stay ignored in the child.
+    # A service manager signals all processes of a service.
+    # The guard installs empty handlers, because an ignored signal would stay ignored in the child.
     for number in (signal.SIGCHLD, signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT):
         signal.signal(number, lambda *_: None)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
-    _prctl(PR_SET_CHILD_SUBREAPER, 1)  # so that we inherit subprocesses that have left the child's group
+    _prctl(PR_SET_CHILD_SUBREAPER, 1)  # As a subreaper, the guard inherits subprocesses that have left the child's group.
     child, code = _spawn(sys.argv[4:]), None
     try:
         control.sendall(b"%d\n" % child)
         code = _watch(worker, child, control, woken)
     except OSError:
-        pass  # the worker has ended
+        pass  # The worker has ended.
     finally:
         _let_trackers_finish(child)
         _sweep(child)
     with contextlib.suppress(OSError):
         control.sendall(b"killed\n" if code is None else b"%d\n" % code)
-        channel.shutdown(socket.SHUT_RDWR)  # also for a process that has inherited a copy
+        channel.shutdown(socket.SHUT_RDWR)  # `shutdown` ends the channel even for a process that has inherited a copy of the socket.
 
 
 def _prctl(option: int, value: int) -> None:
@@ -57,12 +58,12 @@ def _prctl(option: int, value: int) -> None:
 def _spawn(command: list[str]) -> int:
     """Start the child as the leader of a new process group."""
     if child := os.fork():
-        with contextlib.suppress(OSError):  # the child was faster
+        with contextlib.suppress(OSError):  # The child may have been faster.
             os.setpgid(child, child)
         return child
     try:
         os.setpgid(0, 0)
-        _prctl(PR_SET_PDEATHSIG, signal.SIGKILL)  # it follows the thread that has forked, and we have only one
+        _prctl(PR_SET_PDEATHSIG, signal.SIGKILL)  # The signal comes when the thread that forked ends, and the guard has only one thread.
         os.execv(command[0], command)
     finally:
         os._exit(127)
@@ -70,12 +71,14 @@ def _spawn(command: list[str]) -> int:
 
 def _watch(worker: int, child: int, control: socket.socket, woken: int) -> int | None:
     """Return the exit code of the child, or None if it must be killed."""
-    deadline, unread, sources = float("inf"), b"", select.poll()  # `select` refuses the high descriptors of a busy server
+    # The guard uses `poll`, because `select` refuses the high descriptor numbers of a busy server.
+    deadline, unread, sources = float("inf"), b"", select.poll()
     sources.register(control, select.POLLIN)
     sources.register(woken, select.POLLIN)
     while (code := _reap().get(child)) is None:
         left = deadline - time.monotonic()
-        ready = sources.poll(1000 * max(0.0, min(left, CHECK_INTERVAL)))  # also if it is late: a line from before the deadline counts
+        # The guard polls even after the deadline, because a line that was sent before the deadline counts.
+        ready = sources.poll(1000 * max(0.0, min(left, CHECK_INTERVAL)))
         if os.getppid() != worker or (left <= 0 and all(source == woken for source, _ in ready)):
             return None
         for source, _ in ready:
@@ -126,7 +129,8 @@ def _sweep(child: int) -> None:
     with contextlib.suppress(ChildProcessError):
         while time.monotonic() < until:
             if not os.waitpid(-1, os.WNOHANG)[0]:
-                _kill([each for each, _, parent, _ in _processes() if parent == os.getpid()])  # no id is reused before we reap it
+                # These ids are safe to kill, because no id is reused before the guard reaps its process.
+                _kill([each for each, _, parent, _ in _processes() if parent == os.getpid()])
                 time.sleep(pause := min(2 * pause, 0.05))
 
 
@@ -135,13 +139,13 @@ def _processes() -> list[tuple[int, bytes, int, int]]:
     found = []
     for name in filter(str.isdigit, os.listdir("/proc") if sys.platform == "linux" and os.path.isdir("/proc") else ()):  # noqa: PTH112, PTH208
         fields = _read(f"/proc/{name}/stat").rpartition(b")")[2].split()
-        if fields:  # otherwise it has just ended
+        if fields:  # A process without fields has just ended.
             found.append((int(name), fields[0], int(fields[1]), int(fields[2])))
     return found
 
 
 def _read(path: str) -> bytes:
-    with contextlib.suppress(OSError), open(path, "rb") as file:  # noqa: PTH123 - pathlib is slow to import
+    with contextlib.suppress(OSError), open(path, "rb") as file:  # noqa: PTH123 - pathlib is slow to import.
         return file.read()
     return b""
 

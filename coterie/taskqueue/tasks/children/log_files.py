@@ -27,7 +27,7 @@ def rotating() -> dict[str, BaseRotatingHandler]:
 def write(path: str, record: logging.LogRecord) -> None:
     """Write a child's record, which has passed the levels and filters there."""
     handler = rotating().get(path)
-    if handler is None:  # the worker has changed its logging
+    if handler is None:  # The worker has changed its logging.
         logging.getLogger(record.name).handle(record)
         return
     handler.acquire()
@@ -52,8 +52,8 @@ def leave_to_worker(paths: Collection[str], forward: Callable[[logging.LogRecord
 
     def emit(handler: BaseRotatingHandler, record: logging.LogRecord) -> None:
         path = handler.baseFilename
-        if path in paths and os.getpid() == child:  # a fork of a function has no channel to the worker
-            if handler.stream is not None:  # it would keep the space of a file that the worker deletes
+        if path in paths and os.getpid() == child:  # A fork of a function has no channel to the worker.
+            if handler.stream is not None:  # An open stream would keep the disk space of a file that the worker deletes.
                 handler.stream.close()
                 handler.stream = None
             forward(record, path)

@@ -23,7 +23,7 @@ class Setup(NamedTuple):
     application: Application
     observers: Observers
     argv: list[str]
-    measures: bool  # whether the worker limits its memory
+    measures: bool  # This is true if the worker limits the child's memory.
     recursion_limit: int
     max_str_digits: int
 
@@ -45,7 +45,7 @@ class Perform(NamedTuple):
 
     call: Call
     lease: Lease
-    limit: float  # see `Item`
+    limit: float  # `Item` documents this field.
     application: Application | None
 
 
@@ -61,7 +61,7 @@ class Stop(NamedTuple):
 
     token: int
     interrupted: bool
-    lost: str  # why, or "" if it is not lost
+    lost: str  # This says why the execution is lost, or is "" if it is not lost.
 
 
 class Quit(NamedTuple):
@@ -72,7 +72,7 @@ class Quit(NamedTuple):
 
 
 class Ready(NamedTuple):
-    memory: int  # resident bytes
+    memory: int  # This is the child's resident memory in bytes.
 
 
 class CannotStart(NamedTuple):

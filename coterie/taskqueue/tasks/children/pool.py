@@ -22,7 +22,6 @@ from coterie.actors.config import Config
 from coterie.actors.errors import describe
 from coterie.actors.host_process import forks
 from coterie.actors.runtime import clock
-from coterie.moved import pickled_as_in_0_10
 from coterie.node.ipc.launch import with_absolute_paths
 from coterie.sdk.calls.core import STOPPED, UNSTARTED, Ending, Execution
 from coterie.sdk.link import Link, child_role, in_thread
@@ -38,17 +37,16 @@ from coterie.taskqueue.tasks.invocation import Invocation
 from coterie.taskqueue.tasks.worker_settings import WorkerSettings
 from coterie.transport.logs import Log
 
-QUIT_PATIENCE: Final = 5.0  # seconds for a child to run its exit handlers
-LATE: Final = 1.0  # seconds for this process to act on a timeout, before the guard does
-SLOW_START: Final = 60.0  # seconds after which the log reports an import that hangs
-FIRST_PAUSE: Final = 0.5  # seconds after a child that has failed to start; doubles up to `LAST_PAUSE`
+QUIT_PATIENCE: Final = 5.0  # A child has this many seconds to run its exit handlers.
+LATE: Final = 1.0  # This process has this many seconds to act on a timeout, before the guard does.
+SLOW_START: Final = 60.0  # After this many seconds, the log reports that a child's import hangs.
+FIRST_PAUSE: Final = 0.5  # After a child has failed to start, the pool pauses for this many seconds. The pause doubles up to `LAST_PAUSE`.
 LAST_PAUSE: Final = 30.0
-GIVE_UP_AFTER: Final = 60.0  # seconds; see `Pool.failure`
-STABLE: Final = 2.0  # seconds; a child that dies earlier without a call counts as one that can't start
-LINGER: Final = 10.0  # seconds for which a child that was added for a waiting function stays, since the next may wait soon
+GIVE_UP_AFTER: Final = 60.0  # The pool sets `Pool.failure` once no child has been able to start for this many seconds.
+STABLE: Final = 2.0  # A child that dies within this many seconds without having run a call counts as unable to start.
+LINGER: Final = 10.0  # A child that was added for a waiting function stays for this many seconds, because the next function may wait soon.
 
 
-@pickled_as_in_0_10
 class ChildCrashed(Exception):
     """The process of a function has ended before the function."""
 
@@ -61,12 +59,12 @@ class Children:
 
     def __init__(self, identity: Identity, settings: WorkerSettings, node: str, config: Config, ref: Link) -> None:
         self.settings = settings
-        self._identity = identity  # of the cluster object
+        self._identity = identity  # This is the identity of the cluster object.
         self._node = node
         self._ref = ref
-        self._config = with_absolute_paths(config)  # with which `ref` was started
+        self._config = with_absolute_paths(config)  # `ref` was started with this configuration.
         self.log = Log(f"coterie.{node}.children", node, "children")
-        self.application = Application((), (), (), None)  # the same object until a function or a hook is added
+        self.application = Application((), (), (), None)  # This stays the same object until a function or a hook is added.
         self._pools: dict[str, Pool] = {}
         self._lock = threading.Lock()
         self._way: Config | None = None
@@ -79,7 +77,7 @@ class Children:
 
     def setup(self) -> Setup:
         measures = bool(self.settings.max_memory)
-        limits = sys.getrecursionlimit(), sys.get_int_max_str_digits()  # the main function may have set them
+        limits = sys.getrecursionlimit(), sys.get_int_max_str_digits()  # The application's main function may have changed these limits.
         return Setup(self._way_to_node(), self._identity, self.application, telemetry.observers(), list(sys.argv), measures, *limits)
 
     @property
@@ -126,7 +124,7 @@ class _Work:
     invocation: Invocation
     ended: Callable[[Ending], object]
     began: bool = False
-    waits: int = 0  # how many of its threads wait for the result of another task
+    waits: int = 0  # This many of the function's threads wait for the result of another task.
 
     def lease(self, held: bool) -> Lease:
         execution = self.execution
@@ -138,12 +136,12 @@ class _Member:
     """A child in the pool."""
 
     child: Child
-    application: Application  # what it has imported
-    ready_at: float = 0.0  # 0 while it imports
+    application: Application  # The child has imported this application.
+    ready_at: float = 0.0  # The child became ready at this monotonic time. The value is 0 while the child imports.
     calls: int = 0
     work: _Work | None = None
-    doomed: bool = False  # it has a deadline, and takes no further call
-    ending: Ending | None = None  # of its last call, which is reported when its subprocesses have ended too
+    doomed: bool = False  # A doomed child has a deadline, and takes no further call.
+    ending: Ending | None = None  # This ending of the child's last call is reported once the child's subprocesses have ended too.
     failure: CannotStart | None = None
 
 
@@ -157,17 +155,17 @@ class Pool:
 
     def __init__(self, children: Children, size: int, resized: Callable[[int], object] = lambda slots: None) -> None:
         self._children, self._size, self._resized, self._log = children, size, resized, children.log
-        self._lock = threading.RLock()  # for all that follows, and for the members
+        self._lock = threading.RLock()  # This lock guards the fields below, and those of the members.
         self._members: set[_Member] = set()
-        self._idle: list[_Member] = []  # the latest is last, and has the warmest caches
-        self._queued: collections.deque[_Work] = collections.deque()  # with a size of 0, until their children are ready
+        self._idle: list[_Member] = []  # The child that became idle most recently is last, and has the warmest caches.
+        self._queued: collections.deque[_Work] = collections.deque()  # In a pool of size 0, calls wait here until their children are ready.
         self._threads: set[threading.Thread] = set()
         self._slots = 0
         self._waited_at = -math.inf
         self._closed = threading.Event()
         self._warned_of_memory = False
         # Only a new worker may help with a lasting failure, for example after a deploy has removed the files of this one.
-        self.failure = ""  # why no child has started for `GIVE_UP_AFTER`, although earlier ones did
+        self.failure = ""  # This says why no child has started for `GIVE_UP_AFTER` seconds, although earlier children did.
         self._has_started = False
         self._failing_since = math.inf
         for _ in range(size):
@@ -178,7 +176,7 @@ class Pool:
         with self._lock:
             if self._idle:
                 self._assign(self._idle.pop(), work)
-            elif self._size or self._closed.is_set():  # the child has ended since the cluster heard of it
+            elif self._size or self._closed.is_set():  # The idle child has ended since its slot was reported to the cluster.
                 ended(UNSTARTED)
             else:
                 self._grow()
@@ -220,7 +218,8 @@ class Pool:
         changed = application if application is not member.application else None
         member.work, member.application, member.calls = work, application, member.calls + 1
         member.child.channel.send_soon(messages.Perform(work.execution.call, work.lease(True), work.execution.limit, changed))
-        if (limit := work.execution.limit) < math.inf:  # so that the timeout holds even if this process is stuck
+        # The guard gets a deadline, so that the timeout holds even if this process is stuck.
+        if (limit := work.execution.limit) < math.inf:
             member.child.kill_after(max(0.0, limit - clock.now()) + work.execution.grace + LATE)
 
     def _free(self, member: _Member) -> None:
@@ -306,7 +305,8 @@ class Pool:
         try:
             setup = self._children.setup()
             member = _Member(Child(), setup.application)
-        except Exception as error:  # noqa: BLE001 - for example, the system has no memory or descriptors left
+        except Exception as error:  # noqa: BLE001
+            # The start can fail in many ways, for example if the system has no memory or descriptors left.
             return CannotStart(describe(error), "")
         with self._lock:
             self._members.add(member)
@@ -323,7 +323,7 @@ class Pool:
                 if (message := channel.receive()) is None:
                     return self._bury(member)
                 self._handle(member, message)
-            except Exception as error:  # noqa: BLE001 - a function has written to the socket, or a log handler has raised
+            except Exception as error:  # noqa: BLE001 - A function has written to the socket, or a log handler has raised.
                 self._log.error("a message of the child process %d is lost: %s", member.child.pid, describe(error), exc_info=error)
 
     def _handle(self, member: _Member, message: Any) -> None:
@@ -337,7 +337,7 @@ class Pool:
                     member.failure = message
                     member.child.kill_after(QUIT_PATIENCE)
             case messages.Confirm() | messages.Reported() | messages.Waits() if not work or work.execution.call.token != message.token:
-                if isinstance(message, messages.Confirm):  # these are from a thread that an earlier function has left behind
+                if isinstance(message, messages.Confirm):  # These messages come from a thread that an earlier function has left behind.
                     answer(Lease(message.token, False, 0.0, "it has ended"))
             case messages.Began() if work:
                 work.began = True
@@ -402,7 +402,7 @@ class Pool:
         """Wait for the end of a child and its subprocesses, and end its call."""
         with self._lock:
             expected = member.doomed
-            self._doom(member, QUIT_PATIENCE)  # it may have closed its socket, and still run
+            self._doom(member, QUIT_PATIENCE)  # The child may have closed its socket and still be running.
             self._count()
         how = f"the child process {member.child.pid} {member.child.wait()}"
         with self._lock:

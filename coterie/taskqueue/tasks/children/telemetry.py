@@ -21,9 +21,9 @@ from coterie.taskqueue.tasks.children import log_files
 from coterie.transport import logs
 
 LOG: Final = logs.Log("coterie.functions")
-FLUSH_TIMEOUT: Final = 2.0  # seconds
+FLUSH_TIMEOUT: Final = 2.0  # A flush of the child's telemetry may take this many seconds.
 _FORMATTER: Final = logging.Formatter()
-# The options of Sentry that shape an event. The worker's client samples it, filters it and sends it.
+# These options of Sentry shape an event. The worker's client samples, filters and sends the event.
 _SENTRY_OPTIONS: Final = (
     *("dsn", "release", "environment", "server_name", "dist", "send_default_pii", "data_collection", "event_scrubber", "ignore_errors"),
     *("traces_sample_rate", "traces_sampler", "trace_propagation_targets", "propagate_traces", "before_breadcrumb", "max_breadcrumbs"),
@@ -45,19 +45,19 @@ class Sentry(NamedTuple):
 class Observers(NamedTuple):
     """The setup of a worker."""
 
-    levels: dict[str, int]  # by the name of the logger
-    early: bool  # whether the worker's log was set up before the import, so that `logging.basicConfig` had no effect
+    levels: dict[str, int]  # This maps the name of each logger to its level.
+    early: bool  # This is true if the worker's logging was set up before the import, so that `logging.basicConfig` had no effect.
     traces: bool
     sentry: Sentry | None
-    files: tuple[str, ...]  # the log files that the worker rotates
+    files: tuple[str, ...]  # The worker rotates these log files.
 
 
 class Logged(NamedTuple):
     """A log record."""
 
-    fields: dict[str, bytes]  # pickled
-    handled: tuple[str, ...]  # the loggers that have had it in the child
-    file: str = ""  # it is only for the handler of this file. See `log_files`
+    fields: dict[str, bytes]  # Each value is pickled.
+    handled: tuple[str, ...]  # These loggers have already handled the record in the child.
+    file: str = ""  # If this is set, the record goes only to the handler of this file. See `log_files`.
 
 
 class Captured(NamedTuple):
@@ -76,14 +76,14 @@ class Enveloped(NamedTuple):
 def _pickled(value: object) -> bytes:
     try:
         return pickle.dumps(value)
-    except Exception:  # noqa: BLE001 - a value of the application
+    except Exception:  # noqa: BLE001 - Pickling a value of the application can raise anything.
         return b""
 
 
 def _unpickled(data: bytes) -> Any:
     try:
         return pickle.loads(data)
-    except Exception:  # noqa: BLE001 - a value of the application
+    except Exception:  # noqa: BLE001 - Unpickling a value of the application can raise anything.
         return None
 
 
@@ -99,13 +99,14 @@ def _optional(library: str) -> Iterator[None]:
     """Let a child start although a version of a library doesn't work as expected."""
     try:
         yield
-    except Exception as error:  # noqa: BLE001 - tasks matter more
+    except Exception as error:  # noqa: BLE001 - Tasks matter more than telemetry.
         LOG.warning("child processes run without %s, because setting it up has failed: %s; upgrade it", library, describe(error))
 
 
 def _global_scope() -> Any:
     sdk = sys.modules["sentry_sdk"]
-    return (sdk if hasattr(sdk, "get_global_scope") else sdk.Scope).get_global_scope()  # version 2.12 added the function
+    # sentry-sdk has the module-level function only from version 2.12 on.
+    return (sdk if hasattr(sdk, "get_global_scope") else sdk.Scope).get_global_scope()
 
 
 def _sentry_client() -> Any:
@@ -176,7 +177,7 @@ class _Forwarder(logging.Handler):
         self._send, self._pid = send, os.getpid()
 
     def emit(self, record: logging.LogRecord) -> None:
-        if os.getpid() != self._pid:  # a fork of a function has no channel to the worker
+        if os.getpid() != self._pid:  # A fork of a function has no channel to the worker.
             logging.StreamHandler().emit(record)
             return
         self.forward(record)
@@ -184,13 +185,13 @@ class _Forwarder(logging.Handler):
     def forward(self, record: logging.LogRecord, file: str = "") -> None:
         try:
             fields = logs.span_fields() | vars(record) | {"args": None, "exc_info": None}
-            if not isinstance(record.msg, dict) or record.args:  # structlog's formatter needs its dict
+            if not isinstance(record.msg, dict) or record.args:  # structlog's formatter needs its dict.
                 fields["msg"] = record.getMessage()
             if record.exc_info:
                 fields["exc_text"] = _FORMATTER.formatException(record.exc_info)
             handled = tuple(logger.name for logger in _chain(logging.getLogger(record.name)) if _handles(logger))
             self._send(Logged({name: _pickled(value) or _pickled(str(value)) for name, value in fields.items()}, handled, file))
-        except Exception:  # noqa: BLE001 - the `__str__` of a value can raise any exception
+        except Exception:  # noqa: BLE001 - The `__str__` of a value can raise any exception.
             self.handleError(record)
 
 
@@ -219,7 +220,8 @@ class Forwarding:
         if not _handles(root := logging.getLogger()):
             root.addHandler(self._handler)
         if self._worker.traces:
-            with _optional("OpenTelemetry"), contextlib.suppress(ImportError):  # the worker's provider is not that of the SDK
+            # The import fails if the worker's tracer provider doesn't come from OpenTelemetry's SDK.
+            with _optional("OpenTelemetry"), contextlib.suppress(ImportError):
                 forward_spans(self._send)
         with _optional("Sentry"):
             if self._worker.sentry is not None and _sentry_client() is None:
@@ -230,10 +232,11 @@ class Forwarding:
 
         options = {name: value for name, data in pickled.items() if (value := _unpickled(data)) is not None}
         integrations = [each() if isinstance(each, type) else each for each in map(_unpickled, pickled_integrations) if each is not None]
-        lost = pickled.keys() - options.keys()  # lambdas, for example
+        lost = pickled.keys() - options.keys()  # Some options, such as lambdas, can't be pickled.
         if "traces_sampler" in lost:
-            options.setdefault("traces_sample_rate", 0.0)  # follow the decision of the request that has enqueued the task
-        # A filter may remove secrets, so nothing passes without it.
+            # The child then follows the sampling decision of the request that enqueued the task.
+            options.setdefault("traces_sample_rate", 0.0)
+        # A filter may remove secrets, so a lost filter is replaced by one that drops everything.
         options |= dict.fromkeys(lost.intersection(_SENTRY_FILTERS), lambda *_: None)
         if "before_send_span" in lost:
             options |= {"traces_sample_rate": None, "traces_sampler": None}
@@ -244,7 +247,7 @@ class Forwarding:
             def capture_envelope(self, envelope: Any) -> None:
                 send(Enveloped(envelope.serialize()))
 
-        if _sentry_client() is None:  # unpickling may have imported the module that starts it
+        if _sentry_client() is None:  # Unpickling may have imported the module that starts Sentry.
             sentry_sdk.init(**options, integrations=integrations, transport=ToWorker)
             for name, value in tags.items():
                 _global_scope().set_tag(name, value)
@@ -257,5 +260,5 @@ class Forwarding:
         logs.backlog.drain(FLUSH_TIMEOUT)
         TRACING.finished.drain(FLUSH_TIMEOUT)
         for stream in (sys.stdout, sys.stderr):
-            with contextlib.suppress(Exception):  # the application may have closed or replaced it
+            with contextlib.suppress(Exception):  # The application may have closed or replaced the stream.
                 stream.flush()

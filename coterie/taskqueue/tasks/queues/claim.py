@@ -9,11 +9,12 @@ from typing import Final, cast
 from coterie.actors.errors import UNFIT, CoterieError, Indeterminate, SessionExpired
 from coterie.sdk.accepted import Write
 from coterie.sdk.link import Link
-from coterie.state.commands import NOTHING, decode_result, encode
+from coterie.state.codec import decode_result, encode
+from coterie.state.commands import NOTHING
 from coterie.state.messages import AppliedBatch, request_encoded
 from coterie.state.tasks.commands import EndAttempt
 
-TIMEOUT: Final = 3.0  # seconds for the first attempt. A caller that must stop gets its turn after that
+TIMEOUT: Final = 3.0  # The first attempt may take this many seconds. After that, a caller that must stop regains control.
 
 
 class Claim:
@@ -24,7 +25,7 @@ class Claim:
         self._node = node
         self._command = EndAttempt(message_id, token, "succeeded", due=now, time=now)
         self._write = self._new_write()
-        self._in_doubt = False  # an earlier write may have removed the message
+        self._in_doubt = False  # This is true if an earlier write may have removed the message.
 
     @property
     def in_doubt(self) -> bool:

@@ -17,13 +17,14 @@ from coterie.actors.runtime.futures import succeeded
 from coterie.sdk.accepted import Write
 from coterie.sdk.link import Link
 from coterie.sdk.link.batching import Batch, Encoded, Outcome
-from coterie.state import standing
-from coterie.state.commands import NOTHING, encode, encode_result
+from coterie.state import work_origin
+from coterie.state.codec import encode, encode_result
+from coterie.state.commands import NOTHING
 from coterie.state.messages import AppliedBatch, StateCommand, request
 from coterie.state.tasks.commands import Enqueue
 from coterie.taskqueue.tasks.deferred import refusal
 
-MAX_AHEAD: Final = 4 << 20  # bytes after which the sender waits for the cluster
+MAX_AHEAD: Final = 4 << 20  # After this many bytes without a flush, the sender waits for the cluster.
 
 
 def enqueuing(node: Callable[[], Link], message: StateCommand, count: int = 1) -> Write:
@@ -35,7 +36,7 @@ class _Entry(NamedTuple):
     command: Enqueue
     encoded: Encoded
     node: Callable[[], Link]
-    continues: bool  # accepted work, which may use the disk's reserve
+    continues: bool  # This is true if the message continues accepted work, which may use the disk's reserve.
 
     def may_join(self, other: _Entry) -> bool:
         return self.node == other.node and self.continues == other.continues
@@ -52,18 +53,18 @@ class Pipeline:
     """
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()  # for `_unsent` and `_sending`
+        self._lock = threading.Lock()  # This lock guards `_unsent` and `_sending`.
         self._unsent: deque[_Entry] = deque()
         self._sending = False
-        self._idle: LightFuture = succeeded()  # done when `_sending` has ended
-        self._unconfirmed: dict[str, _Entry] = {}  # by id, in order
-        self._ahead = 0  # bytes since the last flush
-        self._error: BaseException | None = None  # that the caller has not got yet
-        self._failed = False  # from now on, only the caller's thread sends
-        self._in_doubt: tuple[Batch[_Entry], Write] | None = None  # accepted work that the log may have
+        self._idle: LightFuture = succeeded()  # This future resolves when the background sending has ended.
+        self._unconfirmed: dict[str, _Entry] = {}  # This maps the id of each unconfirmed message to its entry, in the order of `put`.
+        self._ahead = 0  # This many bytes were added since the last flush.
+        self._error: BaseException | None = None  # The caller has not received this error yet.
+        self._failed = False  # Once this is true, only the caller's thread sends.
+        self._in_doubt: tuple[Batch[_Entry], Write] | None = None  # The log may or may not contain this batch of accepted work.
 
     def _add(self, command: Enqueue, node: Callable[[], Link]) -> None:
-        entry = _Entry(command, encode(command), node, standing.continues())
+        entry = _Entry(command, encode(command), node, work_origin.continues())
         if self._failed or self._ahead >= MAX_AHEAD or command.id in self._unconfirmed:
             self.flush()
         self._ahead += len(entry.encoded[1])
@@ -78,7 +79,7 @@ class Pipeline:
                 self._sending = True
                 self._idle = LightFuture()
             self._send_next()
-        except BaseException:  # from a signal handler, so perhaps no answer will come. The ids make repeats harmless
+        except BaseException:  # A signal handler has raised, so an answer may never come. The ids make repeats harmless.
             self._failed = True
             self._idle = succeeded()
             raise

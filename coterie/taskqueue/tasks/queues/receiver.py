@@ -18,20 +18,21 @@ from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, clock
 from coterie.sdk.holder import Holder, HolderLease, HolderPorts, Item
 from coterie.sdk.link import Link
 from coterie.sdk.link.batching import Outbox
-from coterie.state.commands import NOTHING, Granted, Refused, decode_result
+from coterie.state.codec import decode_result
+from coterie.state.commands import NOTHING, Granted, Refused
 from coterie.state.messages import StopWatch, TaskChanges, WatchOwned
 from coterie.state.ownership import Owned, node_of
 from coterie.state.tasks.commands import LEAVING, EndAttempt, NoteAttempt, Outcome, TaskRecord, Work, decode_tasks
 from coterie.taskqueue.tasks.queues.inbox import Demand, Held, Inbox
 
-KEEP: Final = 60_000  # milliseconds for which the id of an acknowledged task stays, so that a repeated `put` has no effect
-RETRIES: Final = 1_000_000  # only format 6 uses one, for a death
-WINDOW: Final = 1000  # tasks that a consumer gets in one step at most. One command must not assign a whole backlog
-# Seconds for which an ending waits for others to share its commit. A consumer with few slots needs each one back sooner.
+KEEP: Final = 60_000  # The id of an acknowledged task stays for this many milliseconds, so that a repeated `put` has no effect.
+RETRIES: Final = 1_000_000  # Only format 6 uses up a retry, when a consumer's process dies.
+WINDOW: Final = 1000  # A consumer gets at most this many tasks in one step, because one command must not assign a whole backlog.
+# An ending waits this many seconds per slot for other endings to share its commit. A consumer with few slots needs each slot back sooner.
 GATHER_PER_SLOT: Final = 0.0005
 LONGEST_GATHER: Final = 0.01
-RETRY_PAUSE: Final = 0.2  # seconds before a command is sent again
-LINK_CHECK: Final = 1.0  # seconds between checks whether the link has failed for good
+RETRY_PAUSE: Final = 0.2  # A command is sent again after this many seconds.
+LINK_CHECK: Final = 1.0  # This many seconds pass between checks whether the link has failed permanently.
 ENDED: Final = "the connection to the cluster has ended; create a new consumer"
 
 
@@ -115,22 +116,25 @@ class Receiver(Actor[ReceiverMessage]):
         self._holder = Holder(ports)
         self._outbox = Outbox(ports)
         self._inboxes: list[Inbox] = []
-        self._stirred: set[Inbox] = set()  # those with tasks that are not announced yet
-        self._held: dict[tuple[str, int], Held] = {}  # by id and token
-        self._line: deque[Held] = deque()  # tasks that are `checking`, and all later ones, which must not overtake them
-        self._newest = 0  # the highest token so far
-        self._wanted: dict[str, Work] = {}  # by name, until the cluster knows that no consumer wants it
-        self._names: set[str] = set()  # a name stays for good, since a task of it may still arrive
-        self._known: dict[str, Work] = {}  # what the cluster has, or is being sent
-        self._steps: dict[Inbox, int] = {}  # the slots of each consumer in `_wanted`
-        self._surplus: dict[Inbox, int] = {}  # consumers with more tasks than slots, and how many they held at `_update_wanted`
-        self._unregistered = False  # whether `_known` may differ from `_wanted`
-        self._reports: deque[EndAttempt | NoteAttempt] = deque()  # to send
+        self._stirred: set[Inbox] = set()  # These inboxes have new or lost tasks that are not announced yet.
+        self._held: dict[tuple[str, int], Held] = {}  # The key is the task's id and its token.
+        # The line holds the tasks that are `checking`, and all later tasks, which must not overtake them.
+        self._line: deque[Held] = deque()
+        self._newest = 0  # This is the highest token that has arrived so far.
+        # This maps each name to its registration, until the cluster knows that no consumer wants the name.
+        self._wanted: dict[str, Work] = {}
+        self._names: set[str] = set()  # A name is never removed, because a task with that name may still arrive.
+        self._known: dict[str, Work] = {}  # The cluster has these registrations, or they are on their way to it.
+        self._steps: dict[Inbox, int] = {}  # This holds the number of slots that each consumer has in `_wanted`.
+        # This maps each consumer with more tasks than slots to the number of tasks that it held at the latest `_update_wanted`.
+        self._surplus: dict[Inbox, int] = {}
+        self._unregistered = False  # This is true if `_known` may differ from `_wanted`.
+        self._reports: deque[EndAttempt | NoteAttempt] = deque()  # These reports wait to be sent.
         self._unanswered = 0
         self._send_at = math.inf
         self._retry_at = -math.inf
         self._check_at = clock.now() + LINK_CHECK
-        self._waiting: list[LightFuture] = []  # replies, until nothing is left to send
+        self._waiting: list[LightFuture] = []  # These replies are resolved once nothing is left to send.
         self._warned = ""
 
     @property
@@ -242,7 +246,8 @@ class Receiver(Actor[ReceiverMessage]):
         """Compute the registrations. It visits all names, so call it once per request."""
         node = node_of(self._process, self.node)
         wanted = {name: work._replace(slots=LEAVING, pool="", pool_slots=0) for name, work in self._wanted.items()}
-        # The cluster counts the tasks of the whole process. Those that one consumer holds beyond its slots must not take another's.
+        # The cluster counts the tasks of the whole process.
+        # Tasks that one consumer holds beyond its slots must not take another consumer's slots.
         holding = {inbox: Counter(held.task.name for held in inbox.held) for inbox in self._inboxes} if len(self._inboxes) > 1 else {}
         self._surplus = {}
         for name in {name for inbox in self._inboxes for name in inbox.demand.names}:
@@ -267,7 +272,7 @@ class Receiver(Actor[ReceiverMessage]):
     def _changed(self, message: TaskChanges) -> None:
         """Process the tasks that this process has got or lost."""
         tasks = {(task.id, task.run.token): task for task in decode_tasks(message.tasks) if task.run and task.name in self._names}
-        if message.snapshot:  # the node is new, or this process has missed changes
+        if message.snapshot:  # The node is new, or this process has missed changes.
             self._known = {name: work for name, work in self._known.items() if work.slots == LEAVING}
             self._register()
         for kind, name in message.lost:
@@ -280,7 +285,7 @@ class Receiver(Actor[ReceiverMessage]):
                 continue
             if held.task.id in lost:
                 self._lose(held)
-            elif message.snapshot:  # a snapshot may be old, or only a part
+            elif message.snapshot:  # A snapshot may be stale or incomplete.
                 self._verify(held, lambda _: None)
         for (task_id, token), task in tasks.items():
             if (task_id, token) not in self._held:
@@ -308,7 +313,7 @@ class Receiver(Actor[ReceiverMessage]):
 
         held.checking = True
         self._line.append(held)
-        if must_note:  # it may kill this process, and only a death after this note counts
+        if must_note:  # The task may kill this process, and only a death after this note counts.
             self._report(NoteAttempt(held.task.id, held.token, "begun"), -math.inf)
         else:
             self._verify(held, verified)
@@ -324,7 +329,7 @@ class Receiver(Actor[ReceiverMessage]):
             if not still_held:
                 self._lose(held)
             elif held.inbox is not None:
-                held.inbox.lease = held.token, item.lease.until  # the leader ends the leases of a process from the oldest on
+                held.inbox.lease = held.token, item.lease.until  # The leader ends the leases of a process in order, oldest first.
             then(not held.settled)
 
         self._holder.hold(item, held.token, answered)
@@ -348,7 +353,7 @@ class Receiver(Actor[ReceiverMessage]):
         if held.inbox is not None:
             held.inbox.lost += 1
             self._stirred.add(held.inbox)
-        self._settle(held, Outcome.STOPPED)  # the report has no effect, unless this process is wrong about the loss
+        self._settle(held, Outcome.STOPPED)  # The report has no effect, unless this process is wrong about the loss.
 
     # -- reporting --------------------------------------------------------------------------------------------------------------
 
@@ -361,7 +366,7 @@ class Receiver(Actor[ReceiverMessage]):
             del inbox.held[held]
             held.inbox = None
             slots = self._steps.get(inbox, 0)
-            if len(self._reports) + 1 < slots / 2:  # the other half keeps it busy while the next tasks come
+            if len(self._reports) + 1 < slots / 2:  # The other half of the slots keeps the consumer busy while the next tasks arrive.
                 send_at = clock.now() + min(slots * GATHER_PER_SLOT, LONGEST_GATHER)
         now = int(time.time() * 1000)
         ending, cause = outcome.value
@@ -406,7 +411,8 @@ class Receiver(Actor[ReceiverMessage]):
 
     def _registered(self, work: Work, answer: bytes | BaseException) -> None:
         result = decode_result(answer) if isinstance(answer, bytes) else answer
-        if isinstance(result, Granted) or (isinstance(result, Refused) and work.slots == LEAVING):  # then it was never registered
+        # A refusal to leave means that the name was never registered.
+        if isinstance(result, Granted) or (isinstance(result, Refused) and work.slots == LEAVING):
             self._warned = ""
             if work.slots == LEAVING and self._wanted.get(work.task) == work._replace(time=0):
                 del self._wanted[work.task]

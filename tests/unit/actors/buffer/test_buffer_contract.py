@@ -11,7 +11,7 @@ from coterie.actors.buffer import contract
 from coterie.actors.buffer.contract import BufferWrite, Gap, IdBlock, KnownMessageId, ReplicationBuffer, StoredBatch, TopicState, Trim
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.buffer.memory_buffer import MemoryBuffer
-from coterie.actors.disk.lmdb_env import Identity
+from coterie.actors.disk.lmdb_format import Identity
 from coterie.proto.record_batch import encode_batch
 
 ME = Identity("n1", "a" * 32)

@@ -11,7 +11,7 @@ from coterie.actors.buffer.contract import BufferWrite, NewState, StateHead
 from coterie.actors.buffer.copied_keys import COPIED_IN_13
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.buffer.storage import rows_between
-from coterie.actors.disk.lmdb_env import Damaged, Identity
+from coterie.actors.disk.lmdb_format import Damaged, Identity
 from coterie.proto.command import STATE_TOPIC
 from coterie.state.durable.key_tables import HEADS
 from coterie.state.durable.user_rows import OWNERS, RETIRED, ROWS, STAGED

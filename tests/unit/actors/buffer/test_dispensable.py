@@ -9,7 +9,7 @@ from coterie.actors.buffer.contract import BufferWrite, NewState, StateHead
 from coterie.actors.buffer.dispensable import DISPENSABLE, stand_in
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.buffer.storage import rows_between
-from coterie.actors.disk.lmdb_env import DATA_FILE, Damaged, Identity, seal
+from coterie.actors.disk.lmdb_format import DATA_FILE, Damaged, Identity, seal
 from coterie.proto.command import STATE_TOPIC
 from coterie.state.durable.history_tables import DRAFTS, INDEX, RECORDS, SUSPECTS
 from coterie.state.table_kinds import KINDS, kind_at

@@ -13,12 +13,12 @@ from coterie.actors.buffer import snapshots
 from coterie.actors.buffer.contract import BufferWrite, ReplicationBuffer, StoredBatch
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.buffer.memory_buffer import MemoryBuffer
-from coterie.actors.disk.lmdb_env import Identity
+from coterie.actors.disk.lmdb_format import Identity
 from coterie.actors.errors import StorageError
 from coterie.proto.dead_letter import LETTER_ID, LOST_RECORD, letter_headers
 from coterie.proto.erasure import erasure_headers
 from coterie.proto.record_batch import KEY_HEADER, Record, decode_batch, encode_batch
-from coterie.state.durable.commands import MAILBOX
+from coterie.state.durable.messages import MAILBOX
 
 TOPIC = "letters"
 ERASURE = [b"", None, erasure_headers("patient", "ada")]

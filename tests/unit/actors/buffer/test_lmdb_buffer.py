@@ -15,7 +15,7 @@ from coterie.actors.buffer.contract import BufferWrite, IdBlock, KnownMessageId,
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.buffer.messages import KeepState
 from coterie.actors.buffer.writer import BufferWriter
-from coterie.actors.disk.lmdb_env import Identity
+from coterie.actors.disk.lmdb_format import Identity
 from coterie.actors.errors import DiskFull, StorageError
 from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.proto.command import COMMANDS_TOPIC

@@ -19,7 +19,7 @@ from coterie.actors.buffer.snapshot_process import write_in_child
 from coterie.actors.buffer.snapshots import StateTransfer, check, restore
 from coterie.actors.buffer.writer import BufferWriter
 from coterie.actors.disk.data_dir import DataDir, read_node
-from coterie.actors.disk.lmdb_env import COPY_FILE, DATA_FILE
+from coterie.actors.disk.lmdb_format import COPY_FILE, DATA_FILE
 from coterie.actors.errors import DiskFull, Overloaded, StorageError
 from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.actors.replication.messages import Topology

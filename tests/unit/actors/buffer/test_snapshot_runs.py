@@ -14,7 +14,7 @@ from coterie.actors.buffer.contract import BufferWrite, StoredBatch
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.buffer.memory_buffer import MemoryBuffer
 from coterie.actors.buffer.snapshots import check, dump, restore, restore_arriving
-from coterie.actors.disk.lmdb_env import Identity
+from coterie.actors.disk.lmdb_format import Identity
 from coterie.actors.errors import StorageError
 from coterie.proto.errors import WireError
 from coterie.proto.frames import encode_frame

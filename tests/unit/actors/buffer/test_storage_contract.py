@@ -11,7 +11,7 @@ from coterie.actors.buffer.memory_buffer import MemoryBuffer
 from coterie.actors.buffer.messages import KeepState
 from coterie.actors.buffer.storage import AFTER_ALL, MAX_ROW_KEY, RANGE_BYTES
 from coterie.actors.buffer.writer import BufferWriter
-from coterie.actors.disk.lmdb_env import Identity
+from coterie.actors.disk.lmdb_format import Identity
 from coterie.actors.errors import DiskFull, Overloaded, StorageError
 from coterie.proto.command import STATE_TOPIC
 from tests.support.cores.buffers import everything

@@ -21,7 +21,7 @@ from coterie.cli.tls import make_files
 from coterie.node.maintenance.configuration import parse_peers
 from coterie.state.jobs.schedules import cron
 from coterie.transport import logs
-from coterie.transport.tokens import Role, TokenFile, line_of
+from coterie.transport.tokens import Role, TokenFile, TokenFileError, line_of, read_token
 
 
 class Name(str, enum.Enum):  # noqa: UP042 - `str()` of this kind of enum is not its text
@@ -188,6 +188,7 @@ SAVED = {
     "notepad": lambda text: text.replace("\n", "\r\n").encode("utf-8-sig"),
     "powershell": lambda text: text.replace("\n", "\r\n").encode("utf-16"),
     "utf-16 without a mark": lambda text: text.encode("utf-16-be"),
+    "utf-32": lambda text: text.encode("utf-32"),
     "windows-1252": lambda text: text.encode("cp1252") + b"\x1a",
     "carriage returns": lambda text: text.replace("\n", "\r").encode(),
     "pasted": lambda text: text.replace("\n", "\xa0\n  ").encode(),
@@ -222,3 +223,15 @@ def test_a_token_that_powershell_has_appended_is_valid(tmp_path):
     file.touch(0o600)
     file.write_bytes(f"{line_of('read', 'a')}\n".encode() + f"{line_of('admin', 'b')}\r\n".encode("utf-16"))
     assert [TokenFile(str(file)).role_of(token) for token in "ab"] == [Role.READ, Role.ADMIN]
+
+
+def test_a_file_in_utf_16_may_end_with_the_ctrl_z_of_copy(tmp_path):
+    (file := tmp_path / "seeds").write_bytes("a:1\r\nb:2\r\n".encode("utf-16") + b"\x1a")
+    assert FileSeeds(str(file), "", 1).find() == FileSeeds("", "SEEDS", 1, {"SEEDS": "a:1,b:2"}).find()
+
+
+@pytest.mark.parametrize("token", ["sécret", "secreté", "éésecret"])
+def test_a_wrong_byte_outside_a_comment_is_not_dropped(tmp_path, token):
+    (file := tmp_path / "token").write_bytes(token.encode("cp1252"))
+    with pytest.raises(TokenFileError, match="does not contain a token"):
+        read_token(str(file))

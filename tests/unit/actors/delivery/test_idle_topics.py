@@ -11,7 +11,7 @@ import pytest
 from coterie.actors.buffer import lmdb_buffer
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.delivery import ack_sender, consumer
-from coterie.actors.disk.lmdb_env import Identity
+from coterie.actors.disk.lmdb_format import Identity
 from coterie.actors.messages import Publish
 from tests.support.cores.actors import actor_of
 from tests.support.cores.replication import cluster

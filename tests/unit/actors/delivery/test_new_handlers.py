@@ -12,7 +12,7 @@ import pytest
 
 from coterie.actors.delivery.additional import AddHandler, OldRecords
 from coterie.actors.delivery.consumer import Consumer
-from coterie.actors.errors import Unreachable, VersionMismatch
+from coterie.actors.errors import Unreachable
 from coterie.actors.messages import RegisterHandler
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
@@ -162,5 +162,4 @@ def test_the_slowest_clock_among_the_members_that_answer_counts():
 
 
 def test_no_record_is_old_if_a_clock_stays_unknown():
-    assert find({"n1": 0, "n2": VersionMismatch("0.1.0")}) == math.inf
     assert find({"n1": Unreachable("down"), "n2": 0}, later=PATIENCE) == math.inf

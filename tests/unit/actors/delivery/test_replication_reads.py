@@ -19,6 +19,8 @@ WAIT = 20
 
 
 class Echo(HandlerActor):
+    on_receive_forwards = True
+
     def __init__(self) -> None:
         super().__init__()
         self.batches: list[int] = []

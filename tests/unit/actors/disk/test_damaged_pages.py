@@ -13,7 +13,7 @@ import pytest
 from coterie.actors.buffer.contract import BufferWrite, StoredBatch
 from coterie.actors.buffer.format import batch_key
 from coterie.actors.buffer.lmdb_buffer import LAYOUT, LmdbBuffer
-from coterie.actors.disk.lmdb_env import Damaged, Identity
+from coterie.actors.disk.lmdb_format import Damaged, Identity
 from coterie.actors.disk.lmdb_view import LmdbView
 from coterie.actors.disk.os_errors import Inaccessible
 from coterie.actors.raft.lmdb_log import LmdbLog

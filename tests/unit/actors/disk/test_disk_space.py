@@ -15,7 +15,7 @@ import pytest
 from coterie.actors.buffer.contract import BufferWrite, NewState, StateHead
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.disk.data_dir import read_node
-from coterie.actors.disk.lmdb_env import DATA_FILE, Damaged, Identity
+from coterie.actors.disk.lmdb_format import DATA_FILE, Damaged, Identity
 from coterie.actors.disk.os_errors import Inaccessible
 from coterie.actors.errors import StorageError
 from coterie.actors.raft.lmdb_log import LmdbLog
@@ -121,7 +121,8 @@ def test_a_half_written_file_is_never_opened_and_only_its_own_copy_completes_it(
 LIMITED = """
 import resource, sys
 from pathlib import Path
-from coterie.actors.disk.lmdb_env import META, Identity, Layout, LmdbEnvironment
+from coterie.actors.disk.lmdb_env import LmdbEnvironment
+from coterie.actors.disk.lmdb_format import META, Identity, Layout
 from coterie.actors.disk.os_errors import Inaccessible
 from coterie.node.maintenance.check import inspect
 

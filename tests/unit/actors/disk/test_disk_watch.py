@@ -14,7 +14,8 @@ import pytest
 from coterie import ClusterSupervisor, Config, CoterieError, Publish, Status, StorageError
 from coterie.actors.disk import disk_watch, lmdb_env
 from coterie.actors.disk.disk_watch import DiskWatch, Reserve
-from coterie.actors.disk.lmdb_env import META, Identity, Layout, LmdbEnvironment
+from coterie.actors.disk.lmdb_env import LmdbEnvironment
+from coterie.actors.disk.lmdb_format import META, Identity, Layout
 from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.proto.raft_messages import FULL, LOW
 from coterie.transport.logs import Log

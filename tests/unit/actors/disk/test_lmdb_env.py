@@ -14,7 +14,8 @@ from types import SimpleNamespace
 import lmdb
 import pytest
 
-from coterie.actors.disk.lmdb_env import Identity, LmdbEnvironment
+from coterie.actors.disk.lmdb_env import LmdbEnvironment
+from coterie.actors.disk.lmdb_format import Identity
 from coterie.actors.errors import DiskFull, StorageError
 from coterie.actors.raft.lmdb_log import LmdbLog
 
@@ -30,7 +31,7 @@ def data_format(directory: Path) -> int:
 
 def test_new_files_have_data_format_1_whatever_the_environment_variable_says(tmp_path: Path) -> None:
     program = (
-        "import sys; from pathlib import Path; from coterie.actors.disk.lmdb_env import Identity; from coterie.actors.raft.lmdb_log import LmdbLog\n"
+        "import sys; from pathlib import Path; from coterie.actors.disk.lmdb_format import Identity; from coterie.actors.raft.lmdb_log import LmdbLog\n"
         "LmdbLog.open(Path(sys.argv[1]), Identity('n1', 'a' * 32)).close()\n"
     )
     environment = {**os.environ, "LMDB_DEFAULT_LIB_VERSION": "1"}

@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from coterie.actors.disk.lmdb_env import Damaged, Identity
+from coterie.actors.disk.lmdb_format import Damaged, Identity
 from coterie.actors.disk.lmdb_meta import damage
 from coterie.actors.errors import StorageError
 from coterie.actors.raft.lmdb_log import LmdbLog

@@ -14,6 +14,7 @@ from coterie.actors.quorum.topology import META_CLUSTER, META_WANTS
 from coterie.actors.raft.messages import RaftView, ServerView
 from coterie.actors.replication.messages import ReplicationView
 from coterie.node.status import combine
+from coterie.proto.warning_kinds import PART_ENDED
 
 MGMT = {"n1": "n1:17946", "n2": "n2:17946", "n3": "n3:17946"}
 
@@ -211,7 +212,12 @@ def test_counters_of_dropped_messages_are_listed_by_component() -> None:
 
 
 def test_notes_precede_the_warnings_of_the_replication() -> None:
-    seen = status(WELL, ALL, replication=ReplicationView((TopicStatus("t", 9, 8),), 12, warnings=("slow",)), notes=("a", "b"))
+    seen = status(
+        WELL,
+        ALL,
+        replication=ReplicationView((TopicStatus("t", 9, 8),), 12, warnings=(PART_ENDED("slow"),)),
+        notes=(PART_ENDED("a"), PART_ENDED("b")),
+    )
     assert seen.warnings == ("a", "b", "slow")
     assert (seen.topics[0].seq, seen.applied_index) == (9, 12)
 

@@ -16,7 +16,8 @@ from pathlib import Path
 import lmdb
 import pytest
 
-from coterie.actors.disk.lmdb_env import Identity, LmdbEnvironment
+from coterie.actors.disk.lmdb_env import LmdbEnvironment
+from coterie.actors.disk.lmdb_format import Identity
 from coterie.actors.errors import StorageError
 from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.actors.raft.log import HardState
@@ -64,7 +65,7 @@ def test_reopened_log_has_the_same_content(tmp_path: Path) -> None:
 WRITER = """
 import sys
 from pathlib import Path
-from coterie.actors.disk.lmdb_env import Identity
+from coterie.actors.disk.lmdb_format import Identity
 from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.actors.raft.log import HardState
 from coterie.proto.raft_messages import LogEntry
@@ -140,7 +141,7 @@ def test_truncated_file_raises_an_error_and_never_kills_the_process(tmp_path: Pa
     stored(tmp_path / "raft", 2000)
     whole = (tmp_path / "raft" / "data.mdb").read_bytes()
     program = (
-        "import sys; from pathlib import Path; from coterie.actors.errors import StorageError; from coterie.actors.disk.lmdb_env import Identity\n"
+        "import sys; from pathlib import Path; from coterie.actors.errors import StorageError; from coterie.actors.disk.lmdb_format import Identity\n"
         "from coterie.actors.raft.lmdb_log import LmdbLog\n"
         "for path in sys.argv[1:]:\n"
         "    try:\n"

@@ -4,7 +4,8 @@ from contextlib import closing
 
 import pytest
 
-from coterie.actors.disk.lmdb_env import Identity, LmdbEnvironment
+from coterie.actors.disk.lmdb_env import LmdbEnvironment
+from coterie.actors.disk.lmdb_format import Identity
 from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.proto.raft_messages import COMMAND, LogEntry
 

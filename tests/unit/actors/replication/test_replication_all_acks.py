@@ -6,7 +6,6 @@ Tested between nodes, and against a simple model.
 from __future__ import annotations
 
 import threading
-from types import SimpleNamespace
 
 import pytest
 from hypothesis import given
@@ -164,22 +163,6 @@ def test_leader_that_dies_with_an_open_query_causes_no_error():
             node.topology("n3", live=["n2", "n3"], term=2)
         gate.open.set()
         assert future.get(timeout=WAIT) == Published("t", 1, 1)
-
-
-def test_leader_of_an_older_version_causes_an_immediate_error():
-    with cluster("n1", "n2") as (_n1, n2, _):
-        leader = n2.links.nodes["n1"]
-
-        def send(message):
-            if isinstance(message, ForwardedBatch) and message.data[:1] == b"\x02":
-                message.reply(message.forward_id, None, InvalidRequest("forwarded batch: forward: format 2, flags 146"))
-            else:
-                leader.publisher.send(message)
-
-        n2.links.nodes["n1"] = SimpleNamespace(publisher=SimpleNamespace(send=send), subscribers=leader.subscribers)
-        error = failed(ask(n2, "t", b"x", timeout=WAIT * 2))
-        assert isinstance(error, NotDelivered) and error.seq == 1 and error.missing == ("n1", "n2")
-        assert "the leader n1 runs a version that cannot report which members have the record" in str(error)
 
 
 def test_without_a_leader_the_error_says_that_the_state_is_unknown():

@@ -1,11 +1,10 @@
-"""Deduplication by the log's time, and the switch to its format."""
+"""Deduplication by the log's time, also after entries without that time."""
 
 from __future__ import annotations
 
 import io
 from unittest import mock
 
-import attrs
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -15,7 +14,6 @@ from coterie.actors.buffer.memory_buffer import MemoryBuffer
 from coterie.actors.buffer.snapshots import check, dump, restore
 from coterie.actors.errors import Overloaded
 from coterie.actors.messages import Publish
-from coterie.actors.replication.formats import Formats
 from coterie.actors.replication.message_ids import (
     DEDUPE_WINDOW,
     MIN_REMEMBERED_IDS,
@@ -25,12 +23,10 @@ from coterie.actors.replication.message_ids import (
     dedupe_key,
     digest_of,
 )
-from coterie.actors.replication.messages import Topology
 from coterie.actors.replication.state_machine import StateMachine, recovered
 from coterie.proto.record_batch import decode_timed, encode_batch, encode_entry
 from tests.support.campaigns import share
 from tests.support.cores.replication import cluster
-from tests.support.waiting import eventually
 
 WAIT = 10.0
 
@@ -152,68 +148,14 @@ def formats(raft):
     return [entry.data[1] for entry in raft.log]
 
 
-def test_new_format_is_used_only_when_every_server_supports_it():
-    with cluster("n1", "n2", "n3") as (n1, n2, n3, raft):
-        n1.links.reads["n3"] = 1
-        seen = [node.handle() for node in (n1, n2, n3)]
-        for node in (n1, n2, n3):
-            node.topology("n1", term=2, servers=ALL)
-        first = [publish(node, f"old-{number}") for number, node in enumerate((n1, n2, n3) * 3)]
-        assert set(formats(raft)) == {1}, "one server runs an earlier version"
-
-        n1.links.reads["n3"] = 2  # n3 is upgraded and announces itself again
-        number = 0
-
-        def switched():
-            nonlocal number
-            number += 1
-            publish(n2, f"between-{number}")
-            return formats(raft)[-1] == 2
-
-        eventually(switched)
-        assert [publish(node, f"old-{n}") for n, node in enumerate((n3, n1, n2) * 3)] == first, "earlier ids must still be known"
-        assert formats(raft)[-9:] == [2] * 9
-        plain = n1.publisher.ask(Publish("t", b"plain"), timeout=WAIT)
-        assert formats(raft)[-1] == 1, "records without ids don't need the new format"
-        eventually(lambda: all(len(had) == plain.seq for had in seen))
-        assert seen[0] == seen[1] == seen[2]
-
-        n1.links.reads["n3"] = 1  # a downgrade: the log keeps its format, and the status shows a warning
-        warning = eventually(lambda: n1.view().warnings)[0]
-        assert "n3" in warning and "upgrade" in warning
-        publish(n1, "after")
-        assert formats(raft)[-1] == 2
-
-
-@pytest.mark.parametrize(("makes", "written"), [({"go": False}, 2), ({}, 1)])
-def test_go_node_does_not_prevent_the_new_format(makes, written):
-    with cluster("n1", "n2") as (n1, _, raft):
-        n1.topology("n1", term=2, servers=frozenset({"n1", "n2", "go"}), makes=makes)
-
-        def last():
-            publish(n1, f"id-{len(raft.log)}")
-            return formats(raft)[-1]
-
-        if written == 2:
-            eventually(lambda: last() == 2)
-        else:
-            eventually(lambda: "n2" in n1.replication.subscribers.refs)
-            assert {last() for _ in range(20)} == {1}
-
-
-def test_server_that_was_silent_must_report_its_format_again():
-    """It may run an earlier version when it returns."""
-    machine, topology = StateMachine(), Topology(term=1, leader_id="n1", leads=True, live=ALL, servers=ALL)
-    formats = Formats("n1", machine)
-    formats.set_topology(topology)
-    for node in ("n2", "n3"):
-        assert formats.writes == 1 and formats.log_time(1.0, 1) is None
-        formats.heard(node, 2)
-    assert formats.writes == 2 and formats.log_time(1.0, 1) == 0
-    formats.set_topology(attrs.evolve(topology, silent=frozenset({"n3"})))
-    assert formats.writes == 1
-    machine.apply(1, 1, with_ids("a"), log_time=0)
-    assert formats.log_time(2.0, 1) == 1000, "a log that has the new format keeps it"
+def test_records_with_ids_have_the_time_of_the_log_although_servers_are_down_or_run_go():
+    with cluster("n1", "n2") as (n1, n2, raft):
+        for node in (n1, n2):
+            node.topology("n1", term=2, servers=ALL | {"go"}, makes={"go": False})
+        first = [publish(node, f"id-{number}") for number, node in enumerate((n1, n2))]
+        assert [publish(node, f"id-{number}") for number, node in enumerate((n2, n1))] == first
+        n1.publisher.ask(Publish("t", b"plain"), timeout=WAIT)
+        assert formats(raft) == [2, 2, 2, 2, 1], "records without ids need no time"
 
 
 def test_with_too_many_ids_only_publishes_with_an_id_are_refused():
@@ -232,14 +174,3 @@ def test_format_matches_the_documentation():
     data = encode_entry([batch.data], 300)
     assert data == bytes.fromhex("93 02 cd012c 93 a1 74 07 91 c4 02 6162")
     assert decode_timed(data) == (300, [batch])
-
-
-def test_an_older_server_that_is_only_paused_holds_back_the_first_task() -> None:
-    everyone = frozenset({"n1", "n2", "n3"})
-    topology = Topology(leader_id="n1", leads=True, live=everyone, servers=everyone, silent=frozenset({"n3"}), reads={"n3": 4})
-    formats = Formats("n1", StateMachine())
-    formats.set_topology(topology)
-    formats.heard("n2", 5)
-    assert "without tasks (n3)" in str(formats.refusal_of_tasks())
-    formats.heard("n3", 5)  # it was upgraded, and gossip is slower than its report
-    assert formats.refusal_of_tasks() is None

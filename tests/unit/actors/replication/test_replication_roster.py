@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from coterie.actors.buffer.contract import BufferState, BufferWrite, ReplicationBuffer
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.buffer.memory_buffer import MemoryBuffer
-from coterie.actors.disk.lmdb_env import Identity
+from coterie.actors.disk.lmdb_format import Identity
 from coterie.actors.errors import StorageError
 from coterie.actors.messages import RosterMember
 from coterie.actors.raft.messages import Committed

@@ -18,8 +18,8 @@ from coterie.actors.buffer import contract
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.buffer.memory_buffer import MemoryBuffer
 from coterie.actors.buffer.snapshots import check, dump, restore
-from coterie.actors.disk.lmdb_env import Identity
-from coterie.actors.errors import InvalidRequest, NoQuorum, NotLeader, StorageError
+from coterie.actors.disk.lmdb_format import Identity
+from coterie.actors.errors import InvalidRequest, NotLeader, StorageError
 from coterie.actors.messages import DeleteTopics, Publish, ReplicationGap, Retention, SetRetention
 from coterie.proto.errors import WireError
 from coterie.proto.record_batch import UnknownFormat, decode_timed, encode_batch, kind_of
@@ -208,27 +208,16 @@ def test_earlier_version_refuses_a_directory_with_retention_rules(tmp_path):
     again.close()
 
 
-def test_command_is_refused_until_every_server_supports_it():
+def test_only_the_leader_takes_a_command_and_a_server_that_is_down_does_not_delay_it():
     with cluster("n1", "n2", "n3") as (n1, n2, n3, raft):
-        n1.links.reads["n3"] = 2
-        for node in (n1, n2, n3):
-            node.topology("n1", term=2, servers=ALL)
-        publish(n1, "t")
-        with pytest.raises(InvalidRequest, match="n3 cannot read this command yet: upgrade every server"):
-            delete(n1, "t")
-        assert len(raft.log) == 1
-        with pytest.raises(NotLeader):
-            delete(n2, "t")
         for node in (n1, n2, n3):
             node.topology("n1", term=2, live={"n1", "n2"}, servers=ALL)
-        with pytest.raises(NoQuorum, match="does not know which version n3 runs"):
-            n1.publisher.ask(DeleteTopics(("t",), timeout=0.1), timeout=WAIT)
-        del n1.links.reads["n3"]
-        for node in (n1, n2, n3):
-            node.topology("n1", term=3, servers=ALL)
+        publish(n1, "t")
+        with pytest.raises(NotLeader):
+            delete(n2, "t")
+        assert len(raft.log) == 1
         delete(n1, "t")
-        n1.topology("n1", term=3, live={"n1", "n2"}, servers=ALL)
-        delete(n1, "t")  # the log already has such a command
+        assert len(raft.log) == 2
 
 
 @pytest.mark.parametrize(

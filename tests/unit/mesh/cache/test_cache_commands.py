@@ -206,21 +206,15 @@ def test_no_string_can_turn_into_a_hash():
         leaders.call(leaders.caller.change(wire.Operation(wire.PUT, "c", [b"k"], [MARK]), 5.0))
 
 
-OF_0_4_0 = wire.refusal(wire.INVALID, "request for the cache: a field is not valid; see the protocol in docs/internals/formats.md")
+OFF = wire.refusal(wire.OLD_NODES, wire.too_old(["go"]))
 
 
-@pytest.mark.parametrize(("answer", "error"), [(NO_LEADER, NoQuorum), (OF_0_4_0, VersionMismatch)])
+@pytest.mark.parametrize(("answer", "error"), [(NO_LEADER, NoQuorum), (OFF, VersionMismatch)])
 def test_scans_and_pipelines_raise_rather_than_miss(answer, error):
     outage = Outage(answer)
     outage.seconds(outage.caller.scan("c", b"", b"", 5.0), error)
     outage.seconds(outage.caller.execute("c", [Command("GET", b"n")], 5.0), error)
     outage.seconds(outage.caller.execute("c", COUNT, 5.0), error)
-
-
-def test_a_command_that_the_leader_lacks_asks_for_the_upgrade():
-    outage = Outage(wire.refusal(wire.INVALID, "pipeline: has an invalid command, or too many; see docs/internals/formats.md"))
-    outage.seconds(outage.caller.execute("c", [Command("HLEN", b"h")], 5.0), VersionMismatch)
-    outage.seconds(outage.caller.execute("c", [Command("APPEND", b"s", [b""])], 5.0), VersionMismatch)
 
 
 def test_only_reads_of_values_count_as_hits_and_misses():

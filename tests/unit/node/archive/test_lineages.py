@@ -75,12 +75,12 @@ class Node:
             pass
         return moment
 
-    def base(self):
+    def base(self, persist=lambda put: put()):
         end = (self.log.last_index, 1)
         header = backup.BackupHeader("n1", "", "", True, 1, end, end, 0, Configuration())
         content = b"".join(backup.frames(header, snapshot_of(end[0]).content))
         self.world.now += 1
-        self.writer.put_base(lambda: (header, io.BytesIO(content)), lambda put: put())
+        self.writer.put_base(lambda: (header, io.BytesIO(content)), persist)
         self.writer.audit()
         return self.world.now
 
@@ -164,6 +164,30 @@ def test_a_damaged_last_segment_is_not_skipped(world):
     flip(world.objects("log/*/*")[-1])
     with pytest.raises(Unreadable, match="is damaged"):
         world.restore()
+
+
+def test_a_damaged_last_segment_is_not_skipped_if_the_base_has_only_its_first_entries(world):
+    node = founded(world)
+    node.append(2)
+    moment = node.base()
+    node.upload(2)
+    flip(last := world.objects("log/*/*")[-1])
+    with pytest.raises(Unreadable, match=f"{last.name} is damaged"):
+        world.restore()
+    assert world.restore(moment)[0] == 4
+
+
+def test_a_restore_has_the_entries_that_were_uploaded_during_a_slow_base(world):
+    node = founded(world)
+
+    def put_slowly(put):
+        for _ in range(12):  # These segments fill more folders than a restore looks back.
+            node.upload()
+        return put()
+
+    node.upload()
+    node.base(put_slowly)
+    assert world.restore() == (15, node.history[3:])
 
 
 def test_an_earlier_base_replaces_a_damaged_one(world):

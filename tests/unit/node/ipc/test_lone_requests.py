@@ -11,7 +11,7 @@ import pytest
 from coterie.actors.runtime import LATER, Actor, LightFuture
 from coterie.node.ipc.connection import Connection
 from coterie.node.ipc.messages import StartTracing
-from coterie.node.process.server import ServiceProcess
+from coterie.node.process.service_process import ServiceProcess
 from coterie.proto.packing import pack
 from coterie.state.messages import STATE_COMMANDS, StateRead
 from tests.support.waiting import eventually

@@ -21,8 +21,9 @@ from coterie.node.ipc import codec
 from coterie.node.ipc import connection as module
 from coterie.node.ipc.codec import encode
 from coterie.node.ipc.connection import HEAD, Connection, DirectConnection
+from coterie.proto.formats import FORMAT_15
 from coterie.state import messages as state
-from coterie.state.durable.commands import FireTimers
+from coterie.state.durable.commands import BEGIN_FORMAT, FireTimers
 
 
 @pytest.fixture
@@ -83,7 +84,7 @@ def test_a_node_whose_actor_has_failed_does_not_look_like_a_stopped_cluster_obje
 
     answer = LightFuture()
     if is_direct:
-        with contextlib.closing(DirectConnection(connect(respond)[1], lambda *_: None, True)) as direct:
+        with contextlib.closing(DirectConnection(connect(respond)[1], lambda *_: None)) as direct:
             assert direct.ask(message, answer, 60.0)
     else:
         client, other = connect()
@@ -93,17 +94,16 @@ def test_a_node_whose_actor_has_failed_does_not_look_like_a_stopped_cluster_obje
         answer.get(timeout=60)
 
 
-@pytest.mark.parametrize("has_cache", [False, True])
-def test_requests_of_the_cache_arrive_the_same_in_both_forms(connect: Callable[..., Any], has_cache: bool) -> None:
+def test_requests_of_the_cache_arrive_whole_in_their_short_form(connect: Callable[..., Any]) -> None:
     _, other = connect(lambda message, reply: type(message).__name__.encode() + message.data)
-    direct, read, change = DirectConnection(other, lambda *_: None, has_cache), LightFuture(), LightFuture()
+    direct, read, change = DirectConnection(other, lambda *_: None), LightFuture(), LightFuture()
     assert direct.ask(CacheRead(b" a"), read, 60.0) and direct.ask(CacheChange(bytes(5000)), change, 60.0)
     assert (read.get(timeout=0), change.get(timeout=0)) == (b"CacheRead a", b"CacheChange" + bytes(5000))
     direct.close()
 
 
-@pytest.mark.parametrize("has_short_state", [False, True])
-def test_requests_of_the_shared_state_arrive_the_same_in_both_forms(connect: Callable[..., Any], has_short_state: bool) -> None:
+@pytest.mark.parametrize("is_local", [False, True])
+def test_requests_of_the_shared_state_arrive_the_same_in_both_forms(connect: Callable[..., Any], is_local: bool) -> None:
     received: list[Any] = []
 
     def respond(message: Any, reply: LightFuture) -> Any:
@@ -111,7 +111,7 @@ def test_requests_of_the_shared_state_arrive_the_same_in_both_forms(connect: Cal
         return state.AppliedBatch(7, [b"result", PayloadTooLarge("too large")], b"replies")
 
     client, other = connect()
-    client.has_short_state = has_short_state
+    client.local = is_local
     connect(respond, other)
     for kind in (*state.STATE_COMMANDS, state.StateRead):
         # Each field has a value of its own, so that the test notices a field that the short form lacks or misplaces.
@@ -125,9 +125,9 @@ def test_requests_of_the_shared_state_arrive_the_same_in_both_forms(connect: Cal
 def test_a_node_refuses_the_short_form_of_a_later_batch_and_continues(connect: Callable[..., Any], monkeypatch: pytest.MonkeyPatch) -> None:
     client, other = socket.socketpair()
     connect(end=other)
-    later = type("BatchOfFormat99", (state.BatchOfFormat7,), {"__slots__": ()})
+    later = type("BatchOfFormat99", (state.LargeBatch,), {"__slots__": ()})
     monkeypatch.setattr(module, "STATE_COMMANDS", (*state.STATE_COMMANDS, later))
-    direct, refused, answered = DirectConnection(client, lambda *_: None, has_short_state=True), LightFuture(), LightFuture()
+    direct, refused, answered = DirectConnection(client, lambda *_: None), LightFuture(), LightFuture()
     assert direct.ask(later("batch"), refused, 60.0) and direct.ask(state.StateBatch("batch"), answered, 60.0)
     assert isinstance(refused.error, VersionMismatch) and answered.get(timeout=0)
     direct.close()
@@ -242,16 +242,18 @@ def test_a_request_after_the_end_is_reported_after_the_earlier_ones() -> None:
 def test_an_older_node_is_blamed_for_the_features_that_it_lacks(
     connect: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, is_direct: bool
 ) -> None:
-    monkeypatch.delitem(codec._CLASSES, "BatchOfFormat10")
+    message = state.request(BEGIN_FORMAT[FORMAT_15]())
+    monkeypatch.delitem(codec._CLASSES, type(message).__name__)
+    monkeypatch.delitem(module._COMMANDS, type(message).__name__)
     _, other = connect()
     answer = LightFuture()
     if is_direct:
-        direct = DirectConnection(other, lambda *_: None, False)
-        assert direct.ask(state.request(FireTimers()), answer, 60.0)
+        direct = DirectConnection(other, lambda *_: None)
+        assert direct.ask(message, answer, 60.0)
         direct.close()
     else:
-        connect(end=other)[0].ask(state.request(FireTimers()), answer)
-    with pytest.raises(VersionMismatch, match=r"^the node runs a version of coterie without the methods of actors.*to 0\.7\.0 or later$"):
+        connect(end=other)[0].ask(message, answer)
+    with pytest.raises(VersionMismatch, match=r"^the node runs a version of coterie without one set of rules.*to 0\.12\.0 or later$"):
         answer.get(timeout=60)
 
 

@@ -28,7 +28,7 @@ from coterie.actors.buffer.format import (
     sealed_batches,
 )
 from coterie.actors.disk.data_dir import DataDir
-from coterie.actors.disk.lmdb_env import seal, unseal
+from coterie.actors.disk.lmdb_format import seal, unseal
 from coterie.actors.errors import StorageError
 from coterie.actors.raft.log import HardState, SnapshotMark
 from coterie.actors.raft.log_format import index_key, pack_entries, pack_hard_state, pack_mark, pack_snapshot, pack_start

@@ -16,25 +16,16 @@ from coterie.node.maintenance.check import inspect
 from coterie.node.maintenance.salvage.losses import Loss, Unsalvageable
 from coterie.proto.dead_letter import LETTER_ID
 from coterie.proto.formats import NEWEST_FORMAT
-from coterie.state.commands import Counted, Done, decode_result, encode
+from coterie.state.codec import decode_result
+from coterie.state.commands import Counted, Done
 from coterie.state.durable import repairs
 from coterie.state.durable.asks import Party
-from coterie.state.durable.commands import (
-    BEGIN_FORMAT,
-    Ask,
-    DeleteActor,
-    EventKind,
-    FireTimers,
-    NodeWait,
-    Notes,
-    Output,
-    RegisterActor,
-    RowChanges,
-    Run,
-    TimerChange,
-)
+from coterie.state.durable.commands import BEGIN_FORMAT, DeleteActor, FireTimers, RegisterActor
 from coterie.state.durable.journal_entries import ORPHANS
+from coterie.state.durable.journal_values import EventKind, NodeWait, Notes, Run
 from coterie.state.durable.keys import DELETE_STEP
+from coterie.state.durable.messages import Ask, Output, TimerChange
+from coterie.state.durable.row_values import RowChanges
 from coterie.state.state import SharedState
 from coterie.state.table_kinds import KINDS, REBUILT, Copied, Kind, Scope, kind_at
 from coterie.state.tables import Tables, number_key, pack, text_key
@@ -42,6 +33,7 @@ from tests.support.cores.journals import ADA, BOB, TILL, Calls, mail_for
 from tests.support.cores.keys import Carts
 from tests.support.cores.salvaging import LATER, History, damage, remove, salvaged, state_in
 from tests.support.cores.stored import rows
+from tools.earlier_formats import encode_in_earliest_format
 
 pytestmark = pytest.mark.usefixtures("forked_readers")
 
@@ -169,7 +161,7 @@ def test_a_snapshot_has_a_declared_table_wherever_its_rows_are(tmp_path, notes):
 @pytest.mark.parametrize(("count", "size"), [(DELETE_STEP + 1, 1), (3, 600_000)])
 def test_deleting_an_actor_empties_its_declared_table_in_steps(tmp_path, notes, count, size):
     with state_in(Noted(notes, billing=["first"], idle=["x" * size] * count).store(tmp_path / "n1")) as state:
-        first, second = (decode_result(state.apply(state.index + 1, *encode(DeleteActor("idle")))) for _ in range(2))
+        first, second = (decode_result(state.apply(state.index + 1, *encode_in_earliest_format(DeleteActor("idle")))) for _ in range(2))
         assert isinstance(first, Counted) and first == Counted(1)
         assert isinstance(second, Done)
         assert list(state.tables.open(notes, text_key("idle"))) == []

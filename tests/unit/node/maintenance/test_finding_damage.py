@@ -16,7 +16,7 @@ import pytest
 from coterie.actors.buffer.contract import BufferWrite, NewState, StateHead
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.disk.data_dir import DataDir
-from coterie.actors.disk.lmdb_env import Damaged
+from coterie.actors.disk.lmdb_format import Damaged
 from coterie.actors.disk.lmdb_view import LmdbView
 from coterie.actors.errors import StorageError
 from coterie.actors.raft.lmdb_log import LmdbLog

@@ -12,17 +12,19 @@ from coterie.node.maintenance.delete_actor import delete_actor
 from coterie.node.maintenance.pending import pending_work
 from coterie.node.maintenance.salvage.build import build
 from coterie.node.maintenance.stopped import stopped_node
-from coterie.state.commands import Acquire, encode
-from coterie.state.durable.commands import Checkpoint, DeleteActor, Mail, Output, RegisterActor, SendMail
+from coterie.state.commands import Acquire
+from coterie.state.durable.commands import Checkpoint, DeleteActor, RegisterActor, SendMail
+from coterie.state.durable.messages import Mail, Output
 from coterie.state.tasks.commands import Enqueue
 from tests.support.cores.salvaging import NOW, History, contents, damage, state_in
 from tests.support.cores.stored import rows
+from tools.earlier_formats import encode_in_earliest_format
 
 pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("forked_readers")]
 
 
 def task(name: str) -> Output:
-    return Output("enqueue", "pack", encode(Enqueue(name, "pack", name.encode(), time=NOW))[1])
+    return Output("enqueue", "pack", encode_in_earliest_format(Enqueue(name, "pack", name.encode(), time=NOW))[1])
 
 
 def history_with_tasks() -> History:

@@ -10,7 +10,7 @@ from coterie.actors.buffer.contract import BufferWrite, NewState
 from coterie.actors.buffer.format import KEY_SHARED, pack_state, unpack_state
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.disk.data_dir import read_node
-from coterie.actors.disk.lmdb_env import META, seal, unseal
+from coterie.actors.disk.lmdb_format import META, seal, unseal
 from coterie.node.maintenance.check import inspect
 from coterie.node.maintenance.salvage.losses import Unsalvageable
 from coterie.proto.command import STATE_TOPIC

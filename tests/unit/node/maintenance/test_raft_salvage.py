@@ -11,7 +11,7 @@ import pytest
 
 from coterie import StorageError
 from coterie.actors.disk.data_dir import DAMAGE_FILE, DataDir
-from coterie.actors.disk.lmdb_env import META, Damaged
+from coterie.actors.disk.lmdb_format import META, Damaged
 from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.actors.raft.log import Doubt, HardState
 from coterie.actors.raft.log_format import KEY_HARD_STATE, index_key

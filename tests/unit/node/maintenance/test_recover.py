@@ -16,7 +16,7 @@ from coterie.actors.buffer.format import pack_applied, pack_document
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.delivery.positions import KeptPositions
 from coterie.actors.disk.data_dir import DataDir
-from coterie.actors.disk.lmdb_env import seal
+from coterie.actors.disk.lmdb_format import seal
 from coterie.actors.errors import InvalidRequest, StorageError
 from coterie.actors.raft.log import FORCED_TERMS, Doubt, HardState, SnapshotMark
 from coterie.actors.raft.log_format import pack_doubt, pack_mark

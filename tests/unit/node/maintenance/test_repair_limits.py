@@ -12,7 +12,7 @@ from coterie import StorageError
 from coterie.actors.buffer.contract import BufferWrite, StoredBatch
 from coterie.actors.buffer.format import pack_topic, unpack_topic
 from coterie.actors.disk.data_dir import DataDir
-from coterie.actors.disk.lmdb_env import seal, unseal
+from coterie.actors.disk.lmdb_format import seal, unseal
 from coterie.node.maintenance.repair import drop_old_copies, open_stores
 from coterie.node.maintenance.stores import note_crash, note_damage
 from tests.support.cores.salvaging import damage

@@ -22,7 +22,8 @@ from coterie.node.maintenance.salvage.build import build
 from coterie.node.maintenance.salvage.losses import Unsalvageable
 from coterie.node.maintenance.stopped import stopped_node
 from coterie.state.commands import PutKey
-from coterie.state.durable.commands import Mail, SendMail, ticket_of
+from coterie.state.durable.commands import SendMail
+from coterie.state.durable.messages import Mail, ticket_of
 from coterie.state.stores.commands import AddPart, IncrStored
 from coterie.state.tasks.commands import Work
 from tests.support.cores.salvaging import BUDGET, NOW, History, contents, damage, flipped, state_in

@@ -16,8 +16,9 @@ from coterie.node.maintenance.stores import read_entries
 from coterie.proto.record_batch import KEY_HEADER
 from coterie.state.commands import Acquire
 from coterie.state.durable.asks import Party
-from coterie.state.durable.commands import Ask, Checkpoint, Mail, Output, RegisterActor
+from coterie.state.durable.commands import Checkpoint, RegisterActor
 from coterie.state.durable.key_tables import AWAITED
+from coterie.state.durable.messages import Ask, Mail, Output
 from coterie.state.state import SharedState
 from coterie.state.tables import text_key
 from tests.support.cores.keys import Carts

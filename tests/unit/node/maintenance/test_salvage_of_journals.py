@@ -8,7 +8,9 @@ from coterie.node.maintenance.check import inspect
 from coterie.node.maintenance.salvage.losses import Unsalvageable
 from coterie.proto.formats import FORMAT_13, FORMAT_14
 from coterie.state.durable.asks import Party
-from coterie.state.durable.commands import BEGIN_FORMAT, Mark, MarkKind, Notes, Output, mark_of
+from coterie.state.durable.commands import BEGIN_FORMAT
+from coterie.state.durable.journal_values import Mark, MarkKind, Notes, mark_of
+from coterie.state.durable.messages import Output
 from coterie.state.durable.repairs import AcceptPath
 from coterie.state.state import SharedState
 from coterie.state.tables import text_key

@@ -16,16 +16,17 @@ from coterie.node.maintenance.salvage.build import build
 from coterie.node.maintenance.salvage.losses import Loss, Unsalvageable
 from coterie.node.maintenance.stopped import stopped_node
 from coterie.node.maintenance.stores import read_entries
-from coterie.proto.formats import FORMAT_12
+from coterie.proto.formats import FORMAT_12, OLDEST_PEER
 from coterie.proto.record_batch import KEY_HEADER
-from coterie.state.commands import encode
-from coterie.state.durable.commands import BEGIN_FORMAT, NO_STATE, BeginFormat11, ChangeKey, Checkpoint, FireTimers, Output
+from coterie.state.durable.commands import BEGIN_FORMAT, BeginFormat11, ChangeKey, Checkpoint, FireTimers
 from coterie.state.durable.keys import DELETE_STEP
+from coterie.state.durable.messages import NO_STATE, Output
 from coterie.state.state import SharedState
 from tests.support.cores.keys import Carts, timer
 from tests.support.cores.salvaging import History, damage, flipped, state_in
 from tests.support.cores.stored import change, rows
 from tests.support.cores.upkeep import Leader
+from tools.earlier_formats import encode_in_earliest_format
 
 pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("forked_readers")]
 
@@ -63,7 +64,7 @@ class Shop(History):
 class UpgradedShop(Shop):
     def before_commit(self) -> None:
         super().before_commit()
-        self.do(BEGIN_FORMAT[FORMAT_12]())
+        self.do(BEGIN_FORMAT[OLDEST_PEER]())  # A leader proposes no upkeep in an earlier format.
         Leader(self).run(1)  # the reviews that begin format 11
 
 
@@ -176,7 +177,7 @@ def test_a_key_without_its_state_is_stuck_until_an_operator_replaces_it(tmp_path
         keys = state.actors.keyed["cart"].rows
         assert keys.state_of(keys.head("idle")) == NO_STATE
         assert "idle" in keys.stuck and "damage on a disk" in keys.head("idle").error
-        state.apply(state.index + 1, *encode(ChangeKey("cart", "idle", b"2")))
+        state.apply(state.index + 1, *encode_in_earliest_format(ChangeKey("cart", "idle", b"2")))
         assert (keys.state_of(keys.head("idle")), "idle" in keys.stuck) == (b"2", False)
 
 

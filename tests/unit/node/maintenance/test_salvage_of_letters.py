@@ -13,8 +13,9 @@ from coterie.proto.dead_letter import LETTER_ID
 from coterie.proto.formats import FORMAT_13
 from coterie.state.durable import repairs
 from coterie.state.durable.asks import Party
-from coterie.state.durable.commands import FireTimers, Output, SendMail, TimerChange
+from coterie.state.durable.commands import FireTimers, SendMail
 from coterie.state.durable.letters import Fate
+from coterie.state.durable.messages import Output, TimerChange
 from coterie.state.durable.tombstones import PASSED
 from coterie.state.state import SharedState
 from tests.support.cores.journals import ADA, BOB, TILL, Calls, mail_for

@@ -9,15 +9,15 @@ import pytest
 
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.disk.data_dir import read_node
-from coterie.actors.disk.lmdb_env import Damaged, seal, unseal
+from coterie.actors.disk.lmdb_format import Damaged, seal, unseal
 from coterie.actors.raft.lmdb_log import LmdbLog
 from coterie.node.maintenance import live_check
 from coterie.node.maintenance.check import inspect
 from coterie.node.maintenance.salvage.losses import Unsalvageable
-from coterie.state.commands import encode
 from coterie.state.durable import repairs
-from coterie.state.durable.commands import ChangeKey, ReviewActors, RowChanges
+from coterie.state.durable.commands import ChangeKey, ReviewActors
 from coterie.state.durable.row_queries import RowQuery, RowRange, answer
+from coterie.state.durable.row_values import RowChanges
 from coterie.state.durable.user_rows import number_id, spaces_of
 from coterie.state.state import SharedState
 from coterie.state.tables import text_key
@@ -26,6 +26,7 @@ from tests.support.cores.keys import Carts
 from tests.support.cores.ledgers import LONG, Ledgers, entries
 from tests.support.cores.salvaging import damage, salvaged, state_in
 from tests.support.cores.stored import change, rows
+from tools.earlier_formats import encode_in_earliest_format
 
 pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("forked_readers")]
 
@@ -52,7 +53,7 @@ def outcome(ledgers, path):
         keys = state.actors.keyed["cart"].rows
         assert {loss.id for loss in losses if loss.table == "rows"} == marked(state) <= set(keys.stuck)
         while state.actors.needs_review:
-            state.apply(state.index + 1, *encode(ReviewActors()))
+            state.apply(state.index + 1, *encode_in_earliest_format(ReviewActors()))
         assert len(keys.user.rows) == keys.counters.row_count == sum(len(values_of(state, key)) for key in KEYS)
         differing = {key: values_of(state, key) ^ values_of(ledgers.state, key) for key in KEYS}
         assert {key for key in KEYS if differing[key]} <= marked(state)
@@ -206,7 +207,10 @@ def test_an_unfinished_import_stays_invisible_and_finishes_only_with_all_rows(tm
     with state_in(salvaged(damaged(Importing(), tmp_path, *harms))[0]) as state:
         assert (len(values_of(state, "bob")), values_of(state, "eve")) == (3, set())
         shelves = {"bob": {"entries": repairs.ImportedShelf(False, 2, 2)}}
-        state.apply(state.index + 1, *encode(repairs.ImportKeys("cart", [repairs.ImportedKey("bob", b"1")], True, shelves, "stamp")))
+        state.apply(
+            state.index + 1,
+            *encode_in_earliest_format(repairs.ImportKeys("cart", [repairs.ImportedKey("bob", b"1")], True, shelves, "stamp")),
+        )
         assert (len(values_of(state, "bob")), marked(state)) == (2 if finishes else 3, set())
 
 
@@ -292,7 +296,7 @@ def test_an_append_does_not_bury_a_damaged_key(tmp_path):
     path = Swept().store(tmp_path / "n1")
     misplace(path, b"ur", b"bob-3", b"\xfe")
     with state_in(path) as state:
-        carts = Carts(lambda: state, lambda command: state.apply(state.index + 1, *encode(command)))
+        carts = Carts(lambda: state, lambda command: state.apply(state.index + 1, *encode_in_earliest_format(command)))
         carts.send("bob")
         with pytest.raises(Damaged):
             carts.handle("bob", rows=(entries("bob", 4),))

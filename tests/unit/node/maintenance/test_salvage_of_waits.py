@@ -13,8 +13,9 @@ from coterie.node.maintenance.salvage.losses import Loss, Unsalvageable
 from coterie.node.maintenance.salvage.waits import NO_OUTCOME
 from coterie.proto.formats import FORMAT_14
 from coterie.state.durable.asks import Party
-from coterie.state.durable.commands import BEGIN_FORMAT, DROPPED, SIGNALLED, FireTimers
+from coterie.state.durable.commands import BEGIN_FORMAT, FireTimers
 from coterie.state.durable.journal_entries import journal_key
+from coterie.state.durable.journal_values import DROPPED, SIGNALLED
 from coterie.state.durable.timers import Due
 from coterie.state.state import SharedState
 from coterie.state.tables import text_key

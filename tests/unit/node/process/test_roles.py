@@ -21,7 +21,7 @@ from coterie.transport.tokens import Role
 
 LOCAL_REQUESTS = (
     "Ending GetAccess GetRaftReport GetReadiness Here ProcessEnded ProcessStarted RegisterHandler Replace Restart StopWatch Subscribe "
-    "TakeBackup"
+    "TakeBackup LargeBatch"  # Only the subclasses of `LargeBatch` are sent.
 )
 COMMANDS_OF_NODES = (
     "advance_tasks begin_term expire expire_leases expire_lock expire_many expire_stored number_letters requeue_letter sent_outbox set_limits set_task_policy "

@@ -17,14 +17,8 @@ from coterie.actors.runtime import clock
 from coterie.jobs import Job, Run
 from coterie.sdk.calls.loop import EventLoop
 from coterie.service.runner import Add, HandOver, RunnerActor
-from coterie.state.commands import (
-    Claim,
-    EndProcess,
-    Finish,
-    RegisterJob,
-    UnregisterJob,
-    encode,
-)
+from coterie.state.codec import encode
+from coterie.state.commands import Claim, EndProcess, Finish, RegisterJob, UnregisterJob
 from coterie.state.state import SharedState
 from coterie.taskqueue.jobs import runs as jobs
 from tests.support.cores.scripted_node import Node, node

@@ -3,7 +3,7 @@
 import msgpack
 import pytest
 
-from coterie.actors.errors import InvalidRequest, NoQuorum
+from coterie.actors.errors import NoQuorum
 from coterie.actors.runtime import LightFuture
 from coterie.sdk.calls.core import Ending
 from coterie.sdk.holder import Holder, HolderPorts, Item
@@ -43,7 +43,7 @@ def test_an_idle_process_offers_all_its_slots_again():
     assert process.works[-1].slots == 200
 
 
-@pytest.mark.parametrize("error", [None, InvalidRequest("no such query"), NoQuorum("stopping")], ids=["new", "earlier", "failing"])
+@pytest.mark.parametrize("error", [None, NoQuorum("stopping")], ids=["answering", "failing"])
 def test_many_items_share_requests_and_each_lease_counts_from_its_question(error):
     now = 0.0
     reads = []
@@ -65,10 +65,10 @@ def test_many_items_share_requests_and_each_lease_counts_from_its_question(error
     now = 8.0
     for read, answer in reads:
         values = msgpack.unpackb(read.data)
-        if isinstance(error, NoQuorum) or (error and read.op == "held_many"):
+        if error is not None:
             answer.fail(error)
         else:
             answer.set(msgpack.packb(left(values) if read.op == "held" else list(map(left, values))))
-    is_answered = not isinstance(error, NoQuorum)
+    is_answered = error is None
     assert items.pop(700).lost.is_set() == is_answered
     assert {(item.valid, item.lease.until) for item in items} == {(True, 14.5 if is_answered else 9.0)}

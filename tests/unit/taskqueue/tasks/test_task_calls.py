@@ -5,10 +5,8 @@ from __future__ import annotations
 import copy
 import enum
 import functools
-import importlib
 import inspect
 import pickle
-import pickletools
 import sqlite3
 import sys
 import typing
@@ -23,7 +21,7 @@ import msgpack
 import pydantic
 import pytest
 
-from coterie import Cluster, InvalidRequest, UndecodablePayload, moved
+from coterie import Cluster, InvalidRequest, UndecodablePayload
 from coterie.actors.errors import describe
 from coterie.sdk.calls.signatures import fingerprint
 from coterie.taskqueue.tasks.task_codec import TaskCodec
@@ -280,18 +278,10 @@ async def greet(name: str, punctuation: str = "!") -> str:
 renamed = cluster.task(name="renamed")(one)
 
 
-def test_the_pickle_of_a_task_is_the_same_as_in_earlier_versions():
+def test_the_pickle_of_a_task_from_0_6_loads():
     module = "coterie.actors.service.runners.definitions.task"
     stored = f"c{module}\n_at\n(V{__name__}\nVgreet\nc{module}\n_Using\n(V\nVk\ntRtR.".encode()
     assert vars(pickle.loads(stored)) == vars(greet.using(key="k"))
-    named = {argument for code, argument, _ in pickletools.genops(pickle.dumps(greet.using(key="k"), 2)) if code.name == "GLOBAL"}
-    assert named == {f"{module} _at", f"{module} _Using"}
-
-
-@pytest.mark.parametrize("earlier", moved.OLDER)
-def test_a_moved_module_has_the_same_classes_under_its_earlier_path(earlier):
-    classes = dict(inspect.getmembers(importlib.import_module(moved.OLDER[earlier]), inspect.isclass))
-    assert classes and dict(inspect.getmembers(importlib.import_module(earlier), inspect.isclass)) == classes
 
 
 def test_libraries_take_a_task_for_its_function():

@@ -1,0 +1,123 @@
+"""Puts the path and the outcomes of an attempt into batches. Pure code.
+
+An event binds later attempts only once further work follows it. So events wait here, and commit with the next beginning. That commit
+precedes the work itself. A step's result commits within a few milliseconds anyway, so that the step rarely runs twice.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Container
+from typing import Final
+
+from coterie.durable.turns.commits import BATCH_BYTES, Batch
+from coterie.state.durable.journal_values import EventKind, Got, Mark, MarkKind, PathEvent, PathNote, Step
+from coterie.state.durable.messages import OVERHEAD, Identity, Output, size_of
+
+RESULT_PATIENCE: Final = 0.005  # The seconds for which a result waits for the next beginning, or for the end of its call.
+# A replay skips the time of earlier waits, so a timer that spans them fires later than before. An event allows so many seconds for that.
+MOST_SKIPPED: Final = 60.0
+
+
+class Recorder:
+    """Collects what one attempt adds to the journal of its message.
+
+    Args:
+        batch: Returns the batch that collects the effects of the turn.
+        began: When the attempt has begun.
+        is_quick: Whether the attempt gets the outcomes of earlier attempts at once.
+
+    Attributes:
+        has_failure: Whether the attempt has stored a failure, which makes `cancel` too late.
+    """
+
+    def __init__(self, batch: Callable[[], Batch], now: Callable[[], float], message: Identity, began: float, is_quick: bool) -> None:
+        self._batch = batch
+        self._now = now
+        self._topic = message.topic
+        self._seq = message.seq
+        self._began = began
+        self._follows_quick_replay = is_quick  # This applies to the first event only.
+        self._latest_at = began  # The time of the latest event.
+        # No work has followed these events, the marks of their failures, and the ids of their callees' errors.
+        self._events: list[PathEvent] = []
+        self._marks: list[Mark] = []
+        self._refusals: list[bytes] = []
+        # The results for which the batch has no room yet. Each has a callback for when it has joined a batch.
+        self._results: deque[tuple[Step, Output, Callable[[], object]]] = deque()
+        self._filled: Batch | None = None  # The latest batch to which a result was added.
+        self.has_failure = False
+
+    def note(self, event: PathEvent, mark: Mark | None = None, refusal: bytes = b"") -> None:
+        """Keep an event until work follows it, with its failure or its refused ask."""
+        now = self._now()
+        event.seconds = max(0.0, min(now - self._began, now - self._latest_at + MOST_SKIPPED))
+        self._latest_at = now
+        event.follows_quick_replay = self._follows_quick_replay
+        self._follows_quick_replay = False
+        self._events.append(event)
+        if mark is not None:
+            self._marks.append(mark)
+        if refusal:
+            self._refusals.append(refusal)
+
+    def note_end(self, wait: bytes, mark: Mark | None = None, refusal: bytes = b"", lasted: float = 0.0) -> None:
+        self.note(PathEvent(EventKind.ENDED, wait, lasted=lasted), mark, refusal)
+
+    def keep_refusal(self, ask: bytes) -> None:
+        """Let each retry meet a callee's deliberate error, even if no work follows it."""
+        self._batch().notes().refusals.append(Got(self._topic, self._seq, [ask], False))
+
+    def note_used(self, wait: bytes, name: str) -> None:
+        """Add to the end of a `wait_for` that the method has got a value that fits."""
+        if (event := next((each for each in reversed(self._events) if each.wait == wait), None)) is not None:
+            event.label = name if event.kind is EventKind.ENDED else event.label
+
+    @property
+    def has_events(self) -> bool:
+        return bool(self._events)
+
+    def has_unbound(self, kinds: Container[MarkKind]) -> bool:
+        """Return whether a failure of these kinds waits for further work."""
+        return any(each.kind in kinds and each.outcome is not None for each in self._marks)
+
+    def bind(self) -> None:
+        """Store the events so far, since the work that begins now may rely on them."""
+        batch = self._batch()
+        batch.notes().paths.append(PathNote(self._topic, self._seq, self._events))
+        batch.size += sum([OVERHEAD // 2 + len(each.label) + len(each.callee) for each in self._events])
+        self._events = []
+        for mark in self._marks:
+            self.store_mark(mark)
+        self._marks.clear()
+        if self._refusals:  # A final error stays, even if the message is requeued, or another ask is tried again.
+            batch.notes().got.append(Got(self._topic, self._seq, self._refusals, True))
+            self._refusals = []
+            self.has_failure = True
+
+    def store_mark(self, mark: Mark) -> None:
+        self._batch().add_mark(mark)
+        self.has_failure |= mark.outcome is not None
+
+    def store_result(self, step: Step, result: Output, then: Callable[[], object]) -> None:
+        """Store a result. `then` runs once no later event can commit before it."""
+        self._results.append((step, result, then))
+        if len(self._results) == 1:
+            self._fill_batch()
+
+    def drop_results(self) -> None:
+        self._results.clear()
+
+    def _fill_batch(self) -> None:
+        while self._results:
+            batch = self._batch()
+            if batch is self._filled and batch.size >= BATCH_BYTES:
+                batch.waiters.append(lambda is_stored: self._fill_batch() if is_stored else None)
+                return
+            self._filled = batch
+            step, result, then = self._results.popleft()
+            batch.notes().results.append((step, result))
+            batch.size += size_of(result)
+            batch.can_wait = not (batch.begun or batch.waiters)
+            batch.patience = RESULT_PATIENCE
+            then()

@@ -1,0 +1,113 @@
+"""One ask or step of a message, as its attempt tracks it. Pure code."""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+import math
+from collections.abc import Callable, Iterator
+from enum import IntEnum, auto
+
+from coterie.durable.turns.asks import Asked, Beginning, NodeWaitStart, Wait
+from coterie.state.durable.journal_values import EventKind, MarkKind, PathEvent
+from coterie.state.durable.messages import Output
+
+
+class TrackedPhase(IntEnum):  # Phases are keys of dicts, and an `Enum` computes its hash in Python.
+    """Where an ask or a step stands. A failed try leads back from PAUSED."""
+
+    HELD = auto()  # The wait has no outcome, and runs once the method has asked for the whole path.
+    PARKED = auto()  # An earlier attempt has stopped the wait. It never runs, and the method must stop it again.
+    READING = auto()  # The wait's outcome is stored, or is about to be, and the turn reads it.
+    STARTING = auto()  # The beginning of a step is on its way to the cluster. The function has not run.
+    RUNNING = auto()  # The function of a step runs, or its result waits for room in a batch.
+    ASKING = auto()  # An ask is on its way to its callee, or the callee handles it.
+    WAITING = auto()  # A node wait is on its way to the cluster, or is open there.
+    PAUSED = auto()  # A try has failed unexpectedly, and the next one follows after a pause.
+    READY = auto()  # The wait has its outcome, but the method must first get other ones.
+    PACED = auto()  # The stored outcome is next, but the wait has not yet lasted as long as it did. See `Cursor.is_paced`.
+    RELEASED = auto()  # The outcome is on its way to the method. At most one wait is in this phase.
+    ENDED = auto()  # The method has got the outcome, or has stopped the wait, or the attempt is over.
+
+
+class Tracked:
+    """The state of one ask or step, over all its tries in this attempt."""
+
+    def __init__(self, start: Beginning, wait_id: bytes) -> None:
+        self.start = start
+        self.id = wait_id
+        self.phase = TrackedPhase.HELD
+        # The method's task awaits this object. It is `start`, or a `StepResult` once the function of a step has ended.
+        self.awaited: Wait = start
+        # This copy of `start` stands for the wait in a batch, or in a read. It is set in the phases READING, STARTING, ASKING
+        # and WAITING.
+        self.request: Beginning | None = None
+        self.outcome: Output | BaseException | None = None  # It is set from the phase READY on.
+        # The mark that the outcome needs if further work follows it. The cluster lacks this failure so far.
+        self.failure: tuple[MarkKind, Output] | None = None
+        self.has_woken = False  # The method's task sets this without the turn's lock, when it continues with the outcome.
+        self.began_at = 0.0  # When this attempt has asked for the wait.
+        self.lasted = 0.0  # The seconds from then until the phase RELEASED, if the method is a coroutine.
+        self.was_paced = False  # Whether the wait has entered the phase PACED, which happens at most once.
+        self.failures = 0  # The unexpected errors in all attempts.
+        self.last_error = ""
+        self.error: BaseException | None = None  # The latest unexpected error in this attempt.
+        # This function interrupts the coroutine of a running step.
+        self.interrupt: Callable[[], object] | None = None
+        # The kind says why the wait is being interrupted, or which stored failure it ends with.
+        self.interruption: MarkKind | None = None
+        self.retry_at = math.inf  # It is valid in the phase PAUSED.
+        self.give_up_at = math.inf
+        # The caller's timer for an ask has expired before the ask was under way. Its time then begins again, and ends at `timeout_at`.
+        self.owes_timeout: BaseException | None = None
+        self.timeout_at = math.inf
+        self.due_at = math.inf  # Roughly when the node ends a node wait.
+        self.is_over_limit = False  # Whether the wait must end with `TooManyWaits` instead of beginning.
+        self.has_left = False  # Whether an earlier attempt has left its process during this wait.
+
+    @property
+    def expires_at(self) -> float:
+        """When the `timeout` of an ask ends."""
+        if self.owes_timeout is not None:
+            return self.timeout_at
+        start = self.start
+        return self.began_at + start.timeout if isinstance(start, Asked) and start.timeout is not None else math.inf
+
+    @property
+    def review_at(self) -> float:
+        """When a process must act on an open wait, even without an outcome."""
+        return min(self.expires_at, self.give_up_at, self.retry_at if self.phase is TrackedPhase.PAUSED else math.inf)
+
+    @property
+    def next_time(self) -> float:
+        return min(self.review_at, self.due_at)
+
+    @property
+    def beginning(self) -> PathEvent:
+        start = self.start
+        if isinstance(start, Asked):
+            return PathEvent(EventKind.ASK, self.id, label=start.name, callee=start.ask.actor)
+        if isinstance(start, NodeWaitStart):
+            return start.event
+        return PathEvent(EventKind.STEP, self.id, label=start.name)
+
+
+class Alarms:
+    """The times at which some waits need a review. A wait that has ended needs none."""
+
+    def __init__(self) -> None:
+        self._heap: list[tuple[float, int, Tracked]] = []
+        self._numbers = itertools.count()
+
+    def add(self, at: float, wait: Tracked) -> None:
+        heapq.heappush(self._heap, (at, next(self._numbers), wait))
+
+    @property
+    def first(self) -> float:
+        while self._heap and self._heap[0][2].phase is TrackedPhase.ENDED:
+            heapq.heappop(self._heap)
+        return self._heap[0][0] if self._heap else math.inf
+
+    def take_due(self, now: float) -> Iterator[Tracked]:
+        while self.first <= now:
+            yield heapq.heappop(self._heap)[2]

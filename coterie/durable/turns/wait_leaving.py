@@ -1,0 +1,133 @@
+"""Ends an attempt that only waits or pauses, so it needs no process. Pure code.
+
+`idling` decides when a call only waits. This layer of `Waits` stores what the next attempt must know.
+"""
+
+from __future__ import annotations
+
+import math
+
+from coterie.durable.turns.asks import (
+    Asked,
+)
+from coterie.durable.turns.cursor import Cursor
+from coterie.durable.turns.idling import STAY, Idling
+from coterie.durable.turns.surroundings import Surroundings
+from coterie.durable.turns.tracked_wait import Tracked, TrackedPhase
+from coterie.durable.turns.wait_table import Waiter, WaitTable
+from coterie.state.durable.journal_values import (
+    Got,
+    MarkKind,
+)
+from coterie.state.durable.messages import Identity
+from coterie.state.durable.paths import failure_id
+
+
+class LeavingWaits(WaitTable):
+    """Lets an attempt spend its waits and pauses outside its process.
+
+    Attributes:
+        pause: The seconds until the next attempt, if this one has ended only to spend the pause of a wait outside its process.
+        waiting: The waits whose outcomes must end that pause, if there are any.
+    """
+
+    def __init__(self, turn: Waiter, around: Surroundings, message: Identity, cursor: Cursor, began: float, blocks: bool) -> None:
+        super().__init__(turn, around, message, cursor, began, blocks)
+        self.failing_since = math.inf  # When a wait has first failed, since a failing wait has last ended.
+        self._idling = Idling(self, turn, self._now)
+        self._is_noted = False  # Whether the cluster knows that the call only waits, with nothing to add since.
+        self._is_leaving = False
+        self._failing: Tracked | None = None  # The wait whose unexpected error is the `failure`.
+        # The latest wait whose outcome no earlier attempt has got, unless a new wait has begun since.
+        self._unused: Tracked | None = None
+        self.pause: float | None = None
+        self.waiting: Got | None = None
+
+    @property
+    def only_waits(self) -> bool:
+        """Whether all its open waits are node waits, asks and pauses."""
+        waits = self._in
+        count = len(waits[TrackedPhase.ASKING]) + len(waits[TrackedPhase.WAITING]) + len(waits[TrackedPhase.PAUSED])
+        return 0 < count == len(self._open) and not (self._running or self._released or self._is_ending) and self._cursor.is_done
+
+    def _prepare_waiting(self) -> Got:
+        """Store what the next attempt must know, and name the outcomes that it lacks."""
+        # The method may have acted on its latest outcomes, for example by stopping a wait, which must not begin again.
+        if self._recorder.has_events:
+            self._bind()
+        self._store_left()
+        awaited = [*self._in[TrackedPhase.ASKING], *self._in[TrackedPhase.WAITING]]
+        return Got(self._message.topic, self._message.seq, [each.start.entry_id for each in awaited], False)
+
+    def _store_left(self) -> None:
+        is_paused = () if self.blocks else self._in[TrackedPhase.PAUSED]
+        if left := {each.id: each.expires_at for each in self._open.values() if each.expires_at < math.inf or each in is_paused}:
+            self._cursor.left = left
+            self._store(left=left)
+
+    def note_waiting(self) -> None:
+        """Tell the cluster that a call which stays in its process only waits."""
+        if not self._is_noted:
+            self._is_noted = True
+            self._turn.note_waiting(self._prepare_waiting())
+
+    def leave_to_wait(self, is_settled: bool = False) -> None:
+        """End the attempt. The next one follows an outcome, or a time of its waits.
+
+        Args:
+            is_settled: Whether the method has certainly finished reacting to its outcomes.
+        """
+        self._is_leaving = True
+        waiting = self._prepare_waiting()
+        waiting.ids.extend(() if is_settled else self._unused_outcomes())
+        seconds = max(0.0, min(each.review_at for each in self._open.values()) - self._now())
+        if self._in[TrackedPhase.PAUSED]:
+            self.leave()
+            self.pause = seconds
+            self.waiting = waiting
+            self._advance()
+        else:
+            self._turn.leave(waiting, seconds)
+
+    def _unused_outcomes(self) -> list[bytes]:
+        """Name an outcome that the method may still react to, so the call returns.
+
+        Only an inspection says that the method has finished with that outcome, and the next one may never come. So a replay checks it.
+        The replay holds its open waits until the method has reacted to the whole path. It gets no new outcome, so it may leave for good.
+        """
+        if (wait := self._unused) is None:
+            return []
+        return [wait.start.entry_id if wait.failure is None and wait.interruption is None else failure_id(wait.id)]
+
+    def note_failure(self) -> None:
+        """Let each timeout that has expired begin again, since the attempt has failed."""
+        expired = {each.id for each in self._tracked.values() if each.failure is not None and each.failure[0] is MarkKind.TIMED_OUT}
+        if not expired.isdisjoint(self._cursor.left):
+            self._store(left={wait: end for wait, end in self._cursor.left.items() if wait not in expired})
+
+    @property
+    def _leave_at(self) -> float:
+        """When the attempt ends, so that it spends a pause outside its process."""
+        paused = self._in[TrackedPhase.PAUSED]
+        if not paused or len(paused) < len(self._open) or self._released is not None or not self._cursor.is_done:
+            return math.inf
+        if any(isinstance(each.start, Asked) and each.start.timeout is not None for each in paused):  # Its time would begin again.
+            return math.inf
+        return -math.inf if self.blocks and not self._has_branches else self.failing_since + STAY
+
+    def leave(self) -> None:
+        """Fail the attempt with the error of the wait whose pause ends first."""
+        self._failing = min(self._in[TrackedPhase.PAUSED], key=lambda each: each.retry_at)
+        self.pause = max(0.0, self._failing.retry_at - self._now())
+        self.fail(self._failing.error)
+
+    @property
+    def longest_pause(self) -> float:
+        """The seconds after which a retry must begin, so that a wait can give up."""
+        return max(0.0, min([each.give_up_at for each in self._limited], default=math.inf) - self._now())
+
+    @property
+    def attempts_left(self) -> int | None:
+        """The tries that remain for the wait whose error ends this attempt, if limited."""
+        wait = self._failing
+        return None if wait is None or wait.start.attempts is None else max(0, wait.start.attempts - wait.failures)

@@ -1,0 +1,228 @@
+"""Tracks the phase of each wait of one attempt. Pure code.
+
+This is the lowest layer of `Waits`. It keeps the indexes of the waits consistent, and decides nothing.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Callable, Collection
+from typing import Final, Protocol
+
+from coterie.durable.turns.asks import (
+    Asked,
+    Beginning,
+    Branches,
+    NodeWaitStart,
+    StepStart,
+    Wait,
+)
+from coterie.durable.turns.commits import Batch
+from coterie.durable.turns.cursor import Cursor
+from coterie.durable.turns.idling import IdleTurn, Idling
+from coterie.durable.turns.path_recorder import Recorder
+from coterie.durable.turns.surroundings import Surroundings
+from coterie.durable.turns.tracked_wait import Tracked, TrackedPhase
+from coterie.durable.turns.wait_limits import Allowance
+from coterie.state.durable.journal_values import (
+    Departure,
+    Got,
+    Mark,
+    MarkKind,
+    PathNote,
+    Tries,
+    mark_of,
+)
+from coterie.state.durable.messages import Identity, Message, Output
+from coterie.state.durable.paths import failure_id
+
+_IDLE: Final = (TrackedPhase.ASKING, TrackedPhase.WAITING, TrackedPhase.PAUSED)
+UNDER_WAY: Final = (TrackedPhase.STARTING, *_IDLE)
+TIMEOUTS: Final = (MarkKind.TIMED_OUT, MarkKind.INTERRUPTED)
+
+
+class Waiter(IdleTurn, Protocol):
+    """The part of a `Turn` that the waits of its call use."""
+
+    key: str
+    repays_asks: bool
+    current: Message | None
+
+    @property
+    def is_closing(self) -> bool: ...
+    def batch(self) -> Batch: ...
+    def note_retry(self, error: str) -> None: ...
+    def note_begun(self) -> None: ...
+    def read_outcome(self, wait: Beginning) -> None: ...
+    def note_dropped(self, text: str) -> None: ...
+    def explain_timeout(self, asked: Asked, then: Callable[[BaseException | None], object]) -> None: ...
+    def note_waiting(self, waiting: Got) -> None: ...
+    def leave(self, waiting: Got, seconds: float) -> None: ...
+
+
+class WaitTable:
+    """The waits of one attempt, by their phases.
+
+    Attributes:
+        failure: The error with which the attempt fails, however its method ends. Nothing further begins then, and each wait raises
+            `AttemptEnded` once the running steps have ended.
+        has_withheld_step: Whether the turn is closing, and has kept a wait from beginning. The turn then abandons the call.
+    """
+
+    _idling: Idling
+
+    def __init__(self, turn: Waiter, around: Surroundings, message: Identity, cursor: Cursor, began: float, blocks: bool) -> None:
+        self._turn = turn
+        self._around = around
+        self._now = around.ports.now
+        self._message = message
+        self._cursor = cursor
+        self._recorder = Recorder(turn.batch, self._now, message, began, bool(cursor.path.events) and not cursor.is_paced)
+        self.blocks = blocks
+
+        self._tracked: dict[Wait, Tracked] = {}  # All waits of the attempt, by their `start`.
+        self._open: dict[bytes, Tracked] = {}  # The waits before the phase RELEASED, by their ids, oldest first.
+        self._in: dict[TrackedPhase, dict[Tracked, None]] = {phase: {} for phase in (TrackedPhase.HELD, TrackedPhase.READY, *_IDLE)}
+        self._requests: dict[Wait, Tracked] = {}  # The waits that have a `request`, by that request.
+        self._open_asks: Counter[bytes] = Counter()  # The open asks by the id of their entry, which asks with a `message_id` share.
+        # The steps from the phase STARTING on whose function has not ended. A thread outlasts a wait that the method has stopped.
+        self._running: dict[Tracked, None] = {}
+        self._due: dict[Tracked, Output | BaseException] = {}  # What `release` hands out next: an outcome, or `RUN`.
+        self._released: Tracked | None = None
+        self._limited: dict[Tracked, None] = {}  # The waits with `give_up_after` that have begun, and lack an outcome.
+        self._allowance = Allowance(cursor)
+
+        # With branches, an outcome or a beginning must wait until the event loop has settled, because a task may be about to cancel
+        # a wait, or to choose among the outcomes so far. Each act of the method increments `_activity`.
+        self._has_branches = cursor.has_branches
+        self._has_method_ended = False
+        # Whether work has followed a timeout.
+        self._has_timeout = any(mark_of(each) in TIMEOUTS and each.size for each in cursor.entries.values())
+        self.branches: Branches | None = None
+        self.failure: BaseException | None = None
+        self.has_withheld_step = False
+
+    def _advance(self) -> None:
+        """Do what the latest change has made possible."""
+        raise NotImplementedError
+
+    def answered(self, request: Wait, outcome: Output) -> None:
+        raise NotImplementedError
+
+    def has_woken(self, awaited: Wait) -> None:
+        raise NotImplementedError
+
+    @property
+    def open(self) -> Collection[object]:
+        return self._open
+
+    @property
+    def held(self) -> Collection[object]:
+        """What the call gets as soon as it has a slot."""
+        return self._due
+
+    @property
+    def unfinished(self) -> Collection[Tracked]:
+        return self._open.values()
+
+    @property
+    def paused(self) -> Collection[Tracked]:
+        return self._in[TrackedPhase.PAUSED]
+
+    @property
+    def runs_step(self) -> bool:
+        return bool(self._running)
+
+    @property
+    def running_steps(self) -> list[str]:
+        return [each.start.name for each in self._running]
+
+    def has_step(self, start: StepStart) -> bool:
+        return start in self._tracked
+
+    @property
+    def _is_ending(self) -> bool:
+        return self.failure is not None or self._has_method_ended or self.has_withheld_step
+
+    def fail(self, error: BaseException | None) -> None:
+        """Let the attempt fail with an error, however its method ends."""
+        self.failure = self.failure or error
+
+    def _move(self, wait: Tracked, phase: TrackedPhase) -> None:
+        """Let a wait enter a phase. It drops the request of the earlier phase."""
+        self._idling.end()
+        if (request := wait.request) is not None:
+            del self._requests[request]
+            wait.request = None
+            if wait.phase is TrackedPhase.STARTING and phase is not TrackedPhase.RUNNING:
+                request.mark_id = failure_id(wait.id)  # The batch leaves out such a step, or else reports that it has not run.
+                self._running.pop(wait, None)
+            else:
+                request.is_open = False
+        if wait.phase in self._in:
+            del self._in[wait.phase][wait]
+        if phase in self._in:
+            self._in[phase][wait] = None
+        if phase in (TrackedPhase.RELEASED, TrackedPhase.ENDED) and self._open.pop(wait.id, None) is not None:
+            self._allowance.open_bytes -= wait.start.size
+            if isinstance(wait.start, Asked):
+                self._close_ask(wait.start.entry_id)
+        wait.phase = phase
+
+    def _close_ask(self, entry_id: bytes) -> None:
+        self._open_asks[entry_id] -= 1
+        if not self._open_asks[entry_id]:
+            del self._open_asks[entry_id]
+
+    def _new_request(self, wait: Tracked, phase: TrackedPhase, mark_id: bytes = b"") -> Beginning:
+        self._move(wait, phase)
+        start = wait.start
+        request: Beginning
+        if isinstance(start, Asked):
+            request = Asked(start.ask, start.meaning)
+        else:
+            request = NodeWaitStart(start.wanted) if isinstance(start, NodeWaitStart) else StepStart(start.name)
+            request.step = start.step
+        request.mark_id = mark_id
+        request.is_open = True
+        request.join(self)
+        wait.request = request
+        self._requests[request] = wait
+        return request
+
+    def _set_ready(self, wait: Tracked, outcome: Output | BaseException) -> None:
+        self._move(wait, TrackedPhase.READY)
+        self._limited.pop(wait, None)
+        wait.outcome = outcome
+        if isinstance(wait.start, NodeWaitStart) and isinstance(outcome, Output):
+            wait.start.note_end(outcome)
+
+    def _withdraw(self, wait: Tracked) -> None:
+        """Stop waiting for a callee, or the cluster could see a deadlock that is none."""
+        if wait.start.is_ask and self._open_asks[wait.start.entry_id] <= (wait.id in self._open):
+            self._turn.batch().withdrawn.append(wait.start.entry_id)
+
+    def _mark(self, wait: Tracked, kind: MarkKind, outcome: Output | None) -> Mark:
+        start = wait.start
+        seconds = max(0.0, self._now() - wait.began_at)
+        return Mark(failure_id(wait.id), self._message.topic, self._message.seq, kind, start.entry_id, start.name, outcome, seconds)
+
+    def _bind(self) -> None:
+        self._has_timeout |= self._recorder.has_unbound(TIMEOUTS)
+        self._recorder.bind()
+
+    def _store(self, tries: Tries | None = None, departure: Departure | None = None, left: dict[bytes, float] | None = None) -> None:
+        now = self._now()
+        seconds = None if left is None else {wait: None if end == math.inf else max(0.0, end - now) for wait, end in left.items()}
+        self._turn.batch().notes().paths.append(PathNote(self._message.topic, self._message.seq, [], tries, departure, seconds))
+
+
+def resolve_wait(wait: Tracked, outcome: Output | BaseException) -> None:
+    awaited = wait.awaited
+    if not awaited.reply.done:
+        awaited.outcome = outcome
+        awaited.is_open = False
+        if isinstance(outcome, BaseException):
+            wait.start.error = outcome
+        awaited.resolve(outcome)
