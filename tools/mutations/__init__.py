@@ -1,0 +1,1 @@
+"""Measures how many small changes of the product the tests catch."""
