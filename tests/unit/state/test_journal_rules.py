@@ -10,7 +10,7 @@ from coterie.proto.record_batch import IDENTITY_HEADER
 from coterie.state.commands import BreakLock, Counted
 from coterie.state.durable.asks import Party
 from coterie.state.durable.commands import BEGIN_FORMAT, ChangeKey, DeleteActor, DismissLetters, ReviewActors, SentOutbox
-from coterie.state.durable.journal_values import Got, Notes, Step
+from coterie.state.durable.journal_values import Got, Mark, MarkKind, Notes, Step, Tries
 from coterie.state.durable.journals import DISMISSED_TIME
 from coterie.state.durable.messages import Ask, Identity, Output
 from coterie.state.durable.repairs import ChangeLetters, EraseTraces, RetryActor, SkipMessage
@@ -60,6 +60,16 @@ def test_journals_adopt_the_answers_and_open_asks_of_format_10(rows, caller):
     assert (calls.outcome(caller, *BOB), calls.outcome(caller, *EVE)) == (b"before", b"after")
     calls.reply(caller)
     assert (left_in(calls.actors), carts.rows) == ([], 0)
+
+
+@CALLERS
+def test_an_adopted_step_keeps_its_last_error(calls, caller):
+    calls.send(caller)
+    calls.step(caller, "ship")
+    ship, place = text_key("ship"), calls.place(caller)
+    calls.commit(caller, notes=Notes(marks=[Mark(text_key(ship.hex(), "clock", "0"), *place, MarkKind.CLOCK, ship, "OSError: down")]))
+    calls.commit(caller, notes=Notes(adopted=[place]))
+    assert calls.actors.journals.page(caller, *place, now=0.0).path.tries == {ship: Tries(ship, 0, "OSError: down")}
 
 
 @CALLERS
