@@ -21,7 +21,7 @@ MAX_RESULT_BYTES: Final = 64 << 20  # The results of one message's steps may hav
 
 
 class Allowance:
-    """What one attempt may still begin. `Waits` updates the attributes.
+    """The limits on the further waits of one attempt. `Waits` updates the attributes.
 
     Attributes:
         open_bytes: The size of the open waits.

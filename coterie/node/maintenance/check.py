@@ -306,7 +306,7 @@ def main(arguments: Sequence[str]) -> None:
             size += (path / DATA_FILE).stat().st_size
 
     def tell(where: str, done: int, total: int) -> None:
-        if done <= total:  # A scan beyond its total may be going in circles, so it gets no more processor time.
+        if done <= total:  # A scan beyond its total may be going in circles, so its time limit no longer grows.
             limit_processor_time(size)
         _write("progress", (where, done, total))
 

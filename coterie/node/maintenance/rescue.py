@@ -106,7 +106,7 @@ def main() -> None:
             sys.exit()
 
     def tell(where: str, done: int, total: int) -> None:
-        if done <= total:  # A scan beyond its total may be going in circles, so it gets no more processor time.
+        if done <= total:  # A scan beyond its total may be going in circles, so its time limit no longer grows.
             limit_processor_time(size)
 
     job, path, identity, detail = json.load(sys.stdin)

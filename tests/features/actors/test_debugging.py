@@ -11,6 +11,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 from coterie import AsyncClusterActor, Cluster, ClusterActor, DeadlineExceeded, HandlerFailed, RejectRecord
 from coterie.actors.tracing import TRACING
+from coterie.durable.turns import wait_leaving
 from coterie.transport.logs import backlog
 from tests.support.waiting import TIMEOUT, eventually
 
@@ -151,7 +152,8 @@ def spans(monkeypatch):
 
 
 @pytest.mark.parametrize(("cls", "settings"), [(Order, {}), (AsyncOrder, {"trace_keys": True})])
-def test_a_span_has_the_method_and_the_exception(process, start, spans, cls, settings):
+def test_a_span_has_the_method_and_the_exception(process, start, spans, monkeypatch, cls, settings):
+    monkeypatch.setattr(wait_leaving, "STAY", 0.0)  # The span ends with the attempt.
     with process(**settings) as cluster:
         order = start(cluster, "ada", cls, backoff="1h")
         order.tell(cls.ship, "price")

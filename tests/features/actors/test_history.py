@@ -179,7 +179,7 @@ def test_a_step_that_a_lost_turn_may_have_run_is_suspect(start, in_step):
     ada.ask(Slow.open)
     billed = ada.submit(Slow.bill, in_step)
     assert Slow.began.wait(TIMEOUT)
-    eventually(lambda: len(operator.show(key="ada")["outcomes"]) == 1 + in_step)
+    eventually(lambda: fields(operator.show(key="ada")["outcomes"], "condition") == [("stored",), ("running",)][: 1 + in_step])
     operator.replace(2, key="ada")  # this ends the turn
     Slow.may_end.set()
     billed.get()
