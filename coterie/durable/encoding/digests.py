@@ -15,10 +15,10 @@ from types import MethodType
 from typing import Final
 from uuid import UUID
 
-from coterie.durable.encoding.defaults import CONTAINERS, Default, defaults_of
 from coterie.durable.encoding.methods import MethodCall
 from coterie.proto.packing import pack
 from coterie.sdk.calls.signatures import signature_of
+from coterie.sdk.payloads.defaults import CONTAINERS, Default, defaults_of
 from coterie.sdk.payloads.shapes import has_fields
 from coterie.sdk.payloads.writing import parts, write
 from coterie.transport.interruptions import ignoring_errors

@@ -14,9 +14,9 @@ from typing import Any
 
 from coterie.actors.errors import InvalidRequest, UndecodablePayload
 from coterie.durable.encoding.codec import ANY_JSON
-from coterie.durable.encoding.defaults import is_constant
 from coterie.proto.tagged_json import TAG_KEY, is_unmarked
 from coterie.sdk import payloads
+from coterie.sdk.payloads.defaults import is_constant
 from coterie.sdk.payloads.exact import ExactCodec
 from coterie.sdk.payloads.exact.containers import declared
 from coterie.sdk.payloads.exact.differences import Differences, Snapshot
