@@ -18,7 +18,7 @@ from coterie.sdk.calls import shutdown
 from coterie.sdk.calls.actor_call import warn_of_bypass
 from coterie.sdk.futures import resolved
 from coterie.sdk.link import first_call
-from coterie.sdk.payloads import decoder
+from coterie.sdk.payloads.renames import decoder
 from coterie.sdk.shared.broadcast_checks import check_broadcast_name, encode_broadcast
 from coterie.sdk.shared.listeners import Hubs, Inbox, positive
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
@@ -49,7 +49,7 @@ class Broadcasts(Hubs):
 class _ListenerBase(Generic[T]):
     def __init__(self, hubs: Hubs, name: str, kind: Any, capacity: int, max_age: Duration) -> None:
         self.name = check_broadcast_name(name)
-        self._decode: Callable[[bytes], T] = decoder(kind)
+        self._decode: Callable[[bytes], T] = decoder(kind, is_lenient=True)  # A broadcast carries no class.
         limits = positive("capacity", capacity, whole), positive("max_age", max_age, seconds)
         self._inbox = Inbox(hubs.current(), *limits)
         self._registered: LightFuture[None] | None = None

@@ -13,7 +13,8 @@ from coterie.actors.runtime.arguments import warn_once
 from coterie.actors.runtime.durations import LONGEST, Duration, seconds
 from coterie.mesh.cache.bounds import checked_key, checked_name
 from coterie.mesh.cache.calls import Steps
-from coterie.sdk.payloads import decoder, encoder
+from coterie.sdk.payloads import encoder
+from coterie.sdk.payloads.renames import decoder
 from coterie.sdk.shared.cache_client import CacheClient
 
 __all__ = ["AsyncCache", "Cache"]

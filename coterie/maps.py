@@ -24,7 +24,8 @@ from coterie.sdk.calls import shutdown
 from coterie.sdk.futures import AsyncStream, resolved
 from coterie.sdk.link import first_call
 from coterie.sdk.link.batching import Batcher
-from coterie.sdk.payloads import decoder, encoder
+from coterie.sdk.payloads import encoder
+from coterie.sdk.payloads.renames import decoder
 from coterie.sdk.shared.map_copy import PATIENCE, Load, MapCopies, MapCopy, undecodable
 from coterie.sdk.shared.views import Change, Deleted, Entry, Expired, Put, Snapshot, Values, View, Watch
 from coterie.state import checks, codec, commands

@@ -42,7 +42,8 @@ from coterie.sdk.accepted import Write
 from coterie.sdk.calls import shutdown
 from coterie.sdk.futures import resolved, waker
 from coterie.sdk.link import Link, first_call
-from coterie.sdk.payloads import decoder, encoder
+from coterie.sdk.payloads import encoder
+from coterie.sdk.payloads.renames import decoder
 from coterie.state import checks, codec, commands, work_origin
 from coterie.state.limits import UNLIMITED
 from coterie.state.messages import MAX_BATCH_BYTES, AppliedBatch, StateRead, request, request_encoded

@@ -69,7 +69,7 @@ class TopicFunction:
         if each == "cluster" and len(self.handler_name.encode()) > MAX_CLUSTER_NAME:
             raise InvalidRequest(f"the name {self.handler_name!r:.80} has more than {MAX_CLUSTER_NAME} bytes; pass a shorter name=…")
         self.began: Began = lambda cancel: None  # a `TurnHandler` replaces it, to cancel a coroutine
-        self._decode: Callable[[bytes], object] | None = None
+        self._decode: Callable[..., object] | None = None
         self._type: object = bytes
         self._positional: list[str] | None = None  # what the function gets: `data` or `record`
         self._named: dict[str, str] = {}  # the same for parameters that must be passed by keyword
@@ -165,11 +165,12 @@ class TopicFunction:
         except UnresolvedAnnotation as error:
             raise UnresolvedAnnotation(f"{self}, parameter {parameter.name!r}: {error}") from None
 
-    def _decoder(self, kind: object) -> Callable[[bytes], object]:
+    def _decoder(self, kind: object) -> Callable[..., object]:
         with IMPORTING:
             from coterie.sdk import payloads
+            from coterie.sdk.payloads import renames, shapes
         try:
-            return payloads.decoder(kind)
+            return partial(renames.read, shapes.Shape(kind), payloads.decoder(kind))
         except InvalidRequest as error:
             raise type(error)(f"{self}: {error}") from None
 
@@ -187,7 +188,7 @@ class TopicFunction:
         value: object = data
         if self._decode is not None:
             try:
-                value = self._decode(data)
+                value = self._decode(data, is_lenient=not record._has_class)
             except UndecodablePayload as error:
                 raise RejectRecord(f"the record doesn't fit {self}: {error}") from None
         self._call(value, record)

@@ -10,13 +10,13 @@ from typing import Any, Final, NamedTuple
 from coterie.actors.errors import InvalidRequest, PayloadTooLarge, UndecodablePayload
 from coterie.proto.record_batch import CLASS_HEADER
 from coterie.sdk import payloads
+from coterie.sdk.payloads import renames
 from coterie.sdk.payloads.exact import ExactCodec
 from coterie.sdk.payloads.exact.tags import lost_paths
 from coterie.sdk.payloads.reading import read_json
 from coterie.sdk.payloads.shapes import Shape, has_fields
-from coterie.sdk.payloads.unknown_fields import unknown_fields
 from coterie.sdk.payloads.writing import write
-from coterie.state.durable.messages import MAX_DATA
+from coterie.state.durable.messages import MAX_DATA, label_in
 
 # A mailbox labels raw bytes with this class name. On a topic, bytes have no class, because Go and HTTP clients send JSON as bytes.
 BYTES: Final = "bytes"
@@ -129,7 +129,10 @@ class Classes:
 
     def decode(self, data: bytes, headers: dict[str, str] | None, from_topic: bool = False) -> Any:
         """Return a value as the class that was sent. Raises UndecodablePayload."""
-        name = headers.get(CLASS_HEADER, "") if headers else ""
+        name = label_in(headers)
+        return renames.read(self._shape_for(name), partial(self._decode_named, name, from_topic), data, is_lenient=not name)
+
+    def _decode_named(self, name: str, from_topic: bool, data: bytes) -> Any:
         if not self._members and name in ("", BYTES):
             return data if name or from_topic else ANY_JSON(data)
         # A mailbox message without a class name is plain data, such as a dict or a number, so the plain types are tried first.
@@ -147,9 +150,13 @@ class Classes:
 
     def unknown_fields(self, data: bytes, headers: dict[str, str] | None, value: object) -> tuple[str, ...]:
         """Name the fields that decoding has dropped on the way to `value`."""
-        named = self._taking(name) if headers and (name := headers.get(CLASS_HEADER)) else []
         exact = headers.get(EXACT_HEADER, "").encode() if headers else b""
-        return unknown_fields(named[0].shape if len(named) == 1 else self._shape, exact or data, value)
+        return renames.unknown_fields(self._shape_for(label_in(headers)), exact or data, value)
+
+    def _shape_for(self, name: str) -> Shape:
+        """Return the type that takes a class, or all types if that is not clear."""
+        named = self._taking(name) if name else []
+        return named[0].shape if len(named) == 1 else self._shape
 
     def _taking(self, name: str) -> list[_Member]:
         if name.startswith("["):
@@ -237,8 +244,9 @@ class Classes:
             return data if headers == {CLASS_HEADER: BYTES} else ANY_JSON(data)
         if headers and (exact := headers.get(EXACT_HEADER)) is not None:
             try:
-                return self._exact().decode(exact.encode() or data)
+                return renames.read(self._exact().shape, self._exact().decode, exact.encode() or data)
             except (InvalidRequest, UndecodablePayload) as error:
                 if headers.get(CLASS_HEADER) == _ONLY_EXACT:
                     raise UndecodablePayload(str(error)) from None
-        return self.decode(data, headers)
+        name = label_in(headers)  # A reply is checked even without a class, since its method has declared its type.
+        return renames.read(self._shape_for(name), partial(self._decode_named, name, False), data)

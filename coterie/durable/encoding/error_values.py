@@ -18,6 +18,7 @@ import msgspec
 
 from coterie import stored_paths
 from coterie.actors.errors import UndecodablePayload
+from coterie.sdk.payloads import renames
 from coterie.sdk.payloads.exact import ExactCodec
 from coterie.sdk.payloads.shapes import has_fields
 from coterie.transport.interruptions import ignoring_errors
@@ -98,7 +99,7 @@ def read_value(written: Any) -> Any:
             cls: type = required(object, module, name)
             if not has_fields(cls):
                 raise UndecodablePayload(f"the class {module}.{name} has no fields")
-            return _codec(cls).decode(text.encode())
+            return renames.read(_codec(cls).shape, _codec(cls).decode, text.encode())
     name, content = written
     return _CONTAINERS[name](map(read_value, content)) if name in _CONTAINERS else _READERS[name](content)
 

@@ -14,8 +14,8 @@ from coterie.actors.errors import InvalidRequest
 from coterie.durable.encoding.codec import Classes, Encoded, encode_message, limited
 from coterie.proto.record_batch import CLASS_HEADER
 from coterie.sdk.calls.annotations import RESULT, Annotations
+from coterie.sdk.payloads import renames
 from coterie.sdk.payloads.exact import ExactCodec
-from coterie.sdk.payloads.unknown_fields import unknown_fields
 from coterie.state.durable.messages import METHOD
 from coterie.taskqueue.tasks.task_codec import TaskCodec, _Codec
 
@@ -37,7 +37,7 @@ class _Arguments(TaskCodec):
 
     def _typed(self, annotation: object, parameter: str) -> _Codec:
         exact = ExactCodec(annotation, "argument", place=f"the parameter {parameter!r} of {self._name}")
-        return _Codec(exact.encode, exact.decode, partial(unknown_fields, exact.shape))
+        return _Codec(exact.encode, partial(renames.read, exact.shape, exact.decode), partial(renames.unknown_fields, exact.shape))
 
 
 class Method:

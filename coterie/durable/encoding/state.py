@@ -16,6 +16,7 @@ from coterie.actors.errors import InvalidRequest, UndecodablePayload
 from coterie.durable.encoding.codec import ANY_JSON
 from coterie.proto.tagged_json import TAG_KEY, is_unmarked
 from coterie.sdk import payloads
+from coterie.sdk.payloads import renames
 from coterie.sdk.payloads.defaults import is_constant
 from coterie.sdk.payloads.exact import ExactCodec
 from coterie.sdk.payloads.exact.containers import declared
@@ -58,7 +59,10 @@ class StateCodec:
         self._converter = converter
         self._shape = self._exact.shape
         self._may_be_none = hint is None or any(member.cls is type(None) for member in self._shape.members)
-        self.decode = self._exact.decode
+
+    def decode(self, data: bytes) -> Any:
+        """Read a state that `load` or `encode` has accepted. Raises UndecodablePayload."""
+        return self._exact.decode(renames.with_current_fields(self._shape, data))
 
     def first(self) -> Any:
         """Return the state of a new actor. Raises NoFirstState."""
@@ -160,7 +164,7 @@ class StateCodec:
             self._whole(data)
         except UndecodablePayload:
             return None
-        return self._exact.copier(data)
+        return self._exact.copier(renames.with_current_fields(self._shape, data))
 
     def _migrated(self, data: bytes, migrated: object, only_reads: bool) -> object:
         try:
@@ -171,12 +175,12 @@ class StateCodec:
             ) from None
 
     def _whole(self, data: bytes, ignores_new: bool = False) -> object:
-        state = self.decode(data)
-        lost = self._exact.lost_paths(data, state)
-        # Stored fields that the class lacks are an error, unless `ignores_new` is set. Even then they are an error if the class also has a
-        # field that the data lacks: that looks like a renamed field, whose stored value would be replaced by a default.
-        if lost and (not ignores_new or lost_paths(self._exact.write(state, room=MAX_GROWN_STATE).data, data)):
-            raise UndecodablePayload(f"it would lose the field {lost[0].removeprefix('.')!r:.200}")
+        data = renames.with_current_fields(self._shape, data)
+        state = self._exact.decode(data)
+        if lost := self._exact.lost_paths(data, state):
+            renames.refuse_renamed(self._shape, self._exact.decode, data, state)
+            if not ignores_new:  # The next write would erase the fields that the class lacks.
+                raise UndecodablePayload(f"it would lose the field {lost[0].removeprefix('.')!r:.200}")
         if self._noun == "row":  # Only rows need this check: a state stores its generated defaults, but a read of a row stores nothing.
             self._check_repeatable(data, state)
         return state

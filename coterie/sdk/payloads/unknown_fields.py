@@ -13,7 +13,7 @@ import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import lru_cache
 from itertools import repeat
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -25,18 +25,35 @@ from coterie.transport.interruptions import ignoring_errors, raise_if_interrupte
 
 MAX_NAMES: Final = 64  # A process names at most this many unknown fields of one class.
 OTHER: Final = "<other>"  # This name stands for all fields beyond `MAX_NAMES`, and for keys that look like data.
+_PLACE: Final = re.compile(r"<field \d{1,9}>")  # This names a field of an instance that travels as an array.
 _FIELD_NAME: Final = re.compile(r"[$@]?[^\W\d][\w-]{0,63}")
 
-_Unknown = tuple[type, str]  # The pair holds a class and a field that the class lacks.
+
+class Dropped(NamedTuple):
+    """A field that an instance has lost."""
+
+    cls: type
+    key: str
+    missing: tuple[str, ...] = ()  # The JSON of that instance lacks these fields of the class.
+
+    @property
+    def name(self) -> str:
+        """The key, unless it looks like data, which no log may quote."""
+        return self.key if _FIELD_NAME.fullmatch(self.key) or _PLACE.fullmatch(self.key) else OTHER
 
 
-def unknown_fields(shape: Shape, data: bytes, value: object) -> tuple[str, ...]:
-    """Return names such as "Item.gift" for all that `value` has lost of `data`.
+def names_of_dropped(dropped: Collection[Dropped]) -> tuple[str, ...]:
+    """Return names such as "Item.gift"."""
+    return tuple(sorted({_name(each.cls, each.name) for each in dropped})) if dropped else ()
+
+
+def dropped_fields(shape: Shape, data: bytes, value: object) -> Collection[Dropped]:
+    """Return all that `value` has lost of `data`.
 
     Args:
         shape: The type as which `data` was decoded to `value`.
     """
-    if type(value) is bytes or not _has_records(shape):
+    if type(value) is bytes or not has_records(shape):
         return ()
     try:
         again = write(value)
@@ -52,10 +69,11 @@ def unknown_fields(shape: Shape, data: bytes, value: object) -> tuple[str, ...]:
     try:
         found = set(_search(shape, json.loads(data)))  # Unlike msgspec, `json` accepts a byte order mark and NaN, as some readers do.
         if found and not tags.is_tagged(data):  # `again` has no tags, so its subclasses would pass for their bases.
-            found.difference_update(_search(shape, json.loads(again)))  # A serializer may write other keys than the fields.
+            written = {each[:2] for each in _search(shape, json.loads(again))}  # A serializer may write other keys than the fields.
+            found = {each for each in found if each[:2] not in written}
     except (ValueError, RecursionError):  # The data may be invalid JSON, because a reader doesn't check the parts that it skips.
-        found = {(type(value), OTHER)}
-    return tuple(sorted({_name(cls, field) for cls, field in found}))
+        found = {Dropped(type(value), OTHER)}
+    return found
 
 
 def _name(cls: type, field: str) -> str:
@@ -70,38 +88,44 @@ def _named_fields(cls: type) -> set[str]:
     return set()
 
 
-def _is_record(shape: Shape) -> bool:
+def is_record(shape: Shape) -> bool:
     return bool(shape.fields) or has_fields(shape.cls) or is_typed_dict(shape.cls)
 
 
-def _is_recursion(shape: Shape) -> bool:
+def is_recursion(shape: Shape) -> bool:
     """Return whether this may be an alias inside itself, which `Shape` leaves open."""
     return shape.cls is object and type(shape.hint).__name__ == "TypeAliasType"
 
 
 @lru_cache(maxsize=4096)
-def _has_records(shape: Shape) -> bool:
+def has_records(shape: Shape) -> bool:
     """Return whether a value of this type can contain anything with fields."""
-    return any(_is_record(each) or _is_recursion(each) or _is_base(each.cls) for each in shape.walk())
+    return any(is_record(each) or is_recursion(each) or _is_base(each.cls) for each in shape.walk())
 
 
 def _is_base(cls: object) -> bool:
     return isinstance(cls, type) and (inspect.isabstract(cls) or any(tags.subclasses(cls)))
 
 
-def _search(shape: Shape, part: object) -> Collection[_Unknown]:
-    if not isinstance(part, (dict, list)) or not _has_records(shape):
+def _search(shape: Shape, part: object) -> Collection[Dropped]:
+    if not isinstance(part, (dict, list)) or not has_records(shape):
         return ()
-    if _is_recursion(shape):
+    members, part = members_for(shape, part)
+    if len(members) > 1:
+        members = _readers(tags.shape_of(shape.hint) if is_recursion(shape) else shape, members, write(part))
+    return min((set(_in_member(each, part)) for each in members), key=len, default=())
+
+
+def members_for(shape: Shape, part: object) -> tuple[list[Shape], object]:
+    """Return the classes that may read a part of JSON, and what its tag holds."""
+    if is_recursion(shape):
         shape = tags.shape_of(shape.hint)
     members = tags.classes_of(shape)
     if isinstance(part, dict) and isinstance(name := part.get(tags.CLASS), str):
         with contextlib.suppress(ValueError):  # The tag of a container may name another class than its annotation.
             members = tags.named(shape, name)
         part = part.get(tags.VALUE, part)
-    if len(members) > 1:
-        members = _readers(shape, members, write(part))
-    return min((set(_in_member(each, part)) for each in members), key=len, default=())
+    return members, part
 
 
 def _readers(union: Shape, members: list[Shape], data: bytes) -> list[Shape]:
@@ -110,7 +134,7 @@ def _readers(union: Shape, members: list[Shape], data: bytes) -> list[Shape]:
     if has_fields(chosen) and (same := [each for each in members if each.cls is chosen]):
         return same
     fitting = [each for each in members if _class_read(each, data) is not None]
-    return fitting or [each for each in members if _has_records(each)]
+    return fitting or [each for each in members if has_records(each)]
 
 
 def _class_read(shape: Shape, data: bytes) -> type | None:
@@ -119,41 +143,42 @@ def _class_read(shape: Shape, data: bytes) -> type | None:
     return None
 
 
-def _in_member(shape: Shape, part: object) -> Iterable[_Unknown]:
+def _in_member(shape: Shape, part: object) -> Iterable[Dropped]:
     if getattr(shape.cls, "__pydantic_root_model__", False):
         return _search(shape.fields["root"].shape, part)
     if isinstance(part, dict):
-        return _in_object(shape, part) if _is_record(shape) else _in_items(repeat(shape.arg(1)), part.values())
+        return _in_object(shape, part) if is_record(shape) else _in_items(repeat(shape.arg(1)), part.values())
     if not isinstance(part, list):
         return ()
-    if _is_record(shape):
+    if is_record(shape):
         return _in_row(shape, part)
     if issubclass(shape.cls, Mapping):  # A mapping whose keys have no text form is stored as a list of pairs.
         return [each for pair in part if isinstance(pair, list) for each in _in_items(shape.args, pair)]
     return _in_items(shape.args if shape.is_row else repeat(shape.arg(0)), part)
 
 
-def _in_items(shapes: Iterable[Shape], parts: Iterable[object]) -> Iterator[_Unknown]:
+def _in_items(shapes: Iterable[Shape], parts: Iterable[object]) -> Iterator[Dropped]:
     for shape, part in zip(shapes, parts, strict=False):
         yield from _search(shape, part)
 
 
-def _in_row(shape: Shape, row: list[object]) -> Iterator[_Unknown]:
+def _in_row(shape: Shape, row: list[object]) -> Iterator[Dropped]:
     """Search an instance that travels as an array, whose fields have only numbers."""
     if is_struct(shape.cls) and shape.cls.__struct_config__.tag is not None:
         row = row[1:]
     if len(row) > len(shape.fields):
-        yield shape.cls, f"<field {len(shape.fields) + 1}>"
+        yield Dropped(shape.cls, f"<field {len(shape.fields) + 1}>")
     yield from _in_items((field.shape for field in shape.fields.values()), row)
 
 
-def _in_object(shape: Shape, given: dict[str, object]) -> Iterator[_Unknown]:
-    known = _known_keys(shape)
+def _in_object(shape: Shape, given: dict[str, object]) -> Iterator[Dropped]:
+    known = known_keys(shape)
     for key, part in given.items():
         if key in known:
             yield from _search(known[key], part)
         elif not (is_model(shape.cls) and _model_has(shape, given, key)):
-            yield shape.cls, key if _FIELD_NAME.fullmatch(key) else OTHER
+            missing = tuple(name for name, keys in _keys_by_field(shape).items() if given.keys().isdisjoint(keys))
+            yield Dropped(shape.cls, key, missing)
 
 
 def _model_has(shape: Shape, given: dict[str, object], key: str) -> bool:
@@ -168,17 +193,26 @@ def _model_has(shape: Shape, given: dict[str, object], key: str) -> bool:
 
 
 @lru_cache(maxsize=4096)
-def _known_keys(shape: Shape) -> dict[str, Shape]:
+def known_keys(shape: Shape) -> dict[str, Shape]:
     """Return the type for each key that a class reads."""
     cls = shape.cls
     known = {tags.CLASS: ANY}
     if is_struct(cls) and cls.__struct_config__.tag_field is not None:
         known[cls.__struct_config__.tag_field] = ANY
+    for keys in _keys_by_field(shape).values():
+        known.update(keys)
+    return known | {field.key: field.shape for field in shape.fields.values()}
+
+
+@lru_cache(maxsize=4096)
+def _keys_by_field(shape: Shape) -> dict[str, dict[str, Shape]]:
+    """Return the keys that fill each field of a class, each with its type."""
+    cls = shape.cls
+    found = {name: {field.key: field.shape} for name, field in shape.fields.items()}
     for name, info in (cls.model_fields if is_model(cls) else getattr(cls, "__pydantic_fields__", {})).items():
         inner = shape.fields[name].shape if name in shape.fields else ANY
-        known[name] = known[info.serialization_alias or name] = inner
-        known.update(_aliases(info.validation_alias or name, inner))
-    return known | {field.key: field.shape for field in shape.fields.values()}
+        found[name] = {name: inner, info.serialization_alias or name: inner, **dict(_aliases(info.validation_alias or name, inner))}
+    return found
 
 
 def _aliases(alias: Any, inner: Shape) -> Iterator[tuple[str, Shape]]:

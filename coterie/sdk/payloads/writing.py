@@ -8,6 +8,7 @@ import functools
 import ipaddress
 import re
 import sys
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import PurePath
 from typing import Any, Final
@@ -127,3 +128,16 @@ def parts(value: Any) -> Iterator[tuple[str, Any]]:
         yield from ((f".{name}", getattr(value, name, None)) for name in keys_of(type(value)))
     elif isinstance(value, (Mapping, *SEQUENCES)):
         yield from (("[...]", part) for part in (value.values() if isinstance(value, Mapping) else value))
+
+
+def every_part(value: Any) -> Iterator[Any]:
+    """Yield a value and its parts at any depth, apart from text and numbers."""
+    seen: dict[int, Any] = {}  # This dict keeps each part alive, so that no other part gets its id.
+    waiting = [value]
+    while waiting:
+        if type(part := waiting.pop()) in (str, int, float, bool) or id(part) in seen:
+            continue
+        yield seen.setdefault(id(part), part)
+        waiting += [each for _, each in parts(part)]
+        if isinstance(part, (Mapping, deque)):
+            waiting += part

@@ -25,6 +25,7 @@ from coterie.sdk import payloads
 from coterie.sdk.calls import wrappers
 from coterie.sdk.calls.annotations import RESULT, Annotations
 from coterie.sdk.calls.signatures import name_of, signature_of
+from coterie.sdk.payloads import renames
 from coterie.sdk.payloads.shapes import Shape, has_fields, is_typed_dict
 from coterie.state.tasks.commands import MAX_ARGUMENTS
 from coterie.transport.interruptions import ignoring_errors
@@ -60,7 +61,7 @@ class _Value(NamedTuple):
 
 
 def _released(annotation: object) -> _Codec:
-    return _Codec(payloads.encoder(annotation), payloads.decoder(annotation))
+    return _Codec(payloads.encoder(annotation), renames.decoder(annotation))
 
 
 def _codec(annotation: object, strict: bool = False, typed: Callable[[object], _Codec] = _released) -> _Codec:

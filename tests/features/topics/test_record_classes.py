@@ -10,13 +10,13 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from decimal import Decimal
 from pathlib import Path
-from typing import Any, Generic, TypedDict, TypeVar
+from typing import Any, ClassVar, Generic, TypedDict, TypeVar
 
 import pydantic
 import pykka
 import pytest
 
-from coterie import AsyncCluster, Cluster, HandlerActor, Publish, Record, RejectRecord
+from coterie import AsyncCluster, Cluster, HandlerActor, Publish, Record, RejectRecord, UndecodablePayload
 from coterie.proto.record_batch import CLASS_HEADER, ORDER_HEADER
 from coterie.sdk.payloads import class_name
 from tests.support.processes.services import ANY
@@ -114,3 +114,35 @@ def test_the_class_survives_a_dead_letter(watched: tuple[Cluster, Watcher]) -> N
     assert letter.headers == headers
     cluster.requeue(letter.letter)
     eventually(lambda: watcher.classes == ["Memo"])
+
+
+@dataclass
+class Remark:
+    words: str = ""  # A Note calls this field `text`.
+
+
+@dataclass
+class MendedRemark:
+    __former_fields__: ClassVar = {"text": "words"}
+    words: str = ""
+
+
+def test_a_renamed_field_stops_a_record_with_a_class_and_the_values_of_maps_and_stores(directory: Path) -> None:
+    cluster = Cluster(data_dir=directory, **SETTINGS)
+    seen = list[object]()
+    mended = list[object]()
+    cluster.on("t", name="renamed", type=Remark)(lambda data: seen.append(data))  # noqa: PLW0108
+    cluster.on("t", name="mended", type=MendedRemark)(lambda data: mended.append(data))  # noqa: PLW0108
+    with cluster:
+        cluster.publish("t", Note("with a class"))
+        cluster.publish("t", {"text": "without one"})
+        eventually(lambda: seen and len(mended) == 2)
+        assert seen == [Remark("")]
+        assert mended == [MendedRemark("with a class"), MendedRemark("without one")]
+        assert "__former_fields__ = {'text': 'words'}" in eventually(lambda: cluster.dead_letters().letters)[0].reason
+
+        for opened in cluster.map, cluster.store:
+            opened("notes", Note).put("a", Note("kept"))
+            with pytest.raises(UndecodablePayload, match="__former_fields__"):
+                opened("notes", Remark).get("a")
+            assert opened("notes", MendedRemark).get("a") == MendedRemark("kept")

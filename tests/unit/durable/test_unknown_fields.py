@@ -165,9 +165,9 @@ def test_a_key_that_the_class_reads_or_writes_is_known(hint, given):
 
 
 def test_a_computed_field_with_another_value_is_unknown():
-    newer = model("Aliased", First=int, total=int)
-    assert unknown(list[Aliased], *call(list[newer], [newer(First=1, total=1)])) == ()
-    assert unknown(list[Aliased], *call(list[newer], [newer(First=1, total=9)])) == ("Aliased.total",)
+    newer = model("Aliased", First=int, two=int, three=int, total=int)
+    assert unknown(list[Aliased], *call(list[newer], [newer(First=1, two=0, three=0, total=1)])) == ()
+    assert unknown(list[Aliased], *call(list[newer], [newer(First=1, two=0, three=0, total=9)])) == ("Aliased.total",)
 
 
 def test_the_names_are_few_and_quote_no_data():

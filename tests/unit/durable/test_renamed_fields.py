@@ -1,0 +1,229 @@
+"""A renamed field never takes its default, and `__former_fields__` renames or drops a field."""
+
+import dataclasses
+import json
+import uuid
+from datetime import datetime
+from decimal import Decimal
+from typing import ClassVar, Literal
+from zoneinfo import ZoneInfo
+
+import attrs
+import msgspec
+import pydantic
+import pytest
+
+from coterie import ClusterActor, RejectRecord, UndecodablePayload
+from coterie.durable.definition import ActorClass
+from coterie.durable.encoding.codec import Classes
+from coterie.durable.encoding.methods import encode_content
+from coterie.durable.encoding.rows import RowCodec
+from coterie.durable.encoding.signals import encode_signal
+from coterie.durable.encoding.state import StateCodec
+from coterie.proto.record_batch import CLASS_HEADER
+from coterie.taskqueue.tasks.task_codec import TaskCodec
+from coterie.testing import LocalActor
+from tests.unit.durable.test_unknown_fields import PLACES, TAGGED_PLACES, call, shop
+
+REMEDY = r"'cents'.*Payment\.amount.*__former_fields__"
+
+
+def body(fields, former):
+    return {"__annotations__": dict.fromkeys(fields, int), **dict.fromkeys(fields, 0), **({"__former_fields__": former} if former else {})}
+
+
+KINDS = {
+    "dataclass": lambda own: dataclasses.dataclass(frozen=True)(type("Payment", (), own)),
+    "attrs": lambda own: attrs.frozen(type("Payment", (), own)),
+    "model": lambda own: type("Payment", (pydantic.BaseModel,), own | {"__module__": __name__}),
+    "pydantic dataclass": lambda own: pydantic.dataclasses.dataclass(type("Payment", (), own)),
+    "struct": lambda own: type("Payment", (msgspec.Struct,), own),
+}
+
+
+def payment(*fields, kind="dataclass", **former):
+    return KINDS[kind](body(fields, former))
+
+
+def argument(hint, message):
+    return ActorClass(shop(hint)).reader.read(*message).content.args[0]
+
+
+def task(hint):
+    def pay(payment: hint) -> hint: ...
+
+    return TaskCodec("pay", pay, {})
+
+
+def as_message(old, value, new):
+    return ActorClass(shop(new)).reader.read(*encode_content(None, value)).content
+
+
+def as_signal(old, value, new):
+    data, label = encode_signal("paid", value)
+    return Classes(new).decode(data, {CLASS_HEADER: label})
+
+
+def as_state(old, value, new, only_reads=False):
+    return StateCodec(new).load(StateCodec(old).encode(value)[0], lambda stored: stored, only_reads)
+
+
+def as_row(old, value, new):
+    writer, reader = (RowCodec("payments", True, each, lambda stored: stored) for each in (old, new))
+    return reader.load(writer.encode_id("a"), writer.encode(value), only_reads=True)
+
+
+WAYS = {
+    "argument": lambda old, value, new: argument(new, call(old, value)),
+    "reply": lambda old, value, new: Classes(new).decode_reply(*Classes(old).encode_reply(value)),
+    "state": as_state,
+    "read state": lambda *given: as_state(*given, only_reads=True),
+    "row": as_row,
+}
+PLAIN_WAYS = {
+    "message": as_message,
+    "signal": as_signal,
+    "task": lambda old, value, new: task(new).decode(task(old).encode((value,), {}))[0][0],
+    "result": lambda old, value, new: task(new).decode_result(task(old).encode_result(value)),
+}
+
+
+def check(way, kind, place):
+    old, new, mended = payment("cents", kind=kind), payment("amount", kind=kind), payment("amount", kind=kind, cents="amount")
+    sent = place(old, old(cents=500))
+    with pytest.raises((RejectRecord, UndecodablePayload), match=REMEDY):
+        way(*sent, place(new, new())[0])
+    hint, expected = place(mended, mended(amount=500))
+    assert way(*sent, hint) == expected
+
+
+@pytest.mark.parametrize("way", WAYS | PLAIN_WAYS)
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_renamed_field_stops_each_kind_of_value_until_its_class_names_it(way, kind):
+    check((WAYS | PLAIN_WAYS)[way], kind, PLACES["alone"])
+
+
+@pytest.mark.parametrize("way", ["argument", "reply", "state"])
+@pytest.mark.parametrize("kind", ["dataclass", "model"])
+@pytest.mark.parametrize("place", PLACES | TAGGED_PLACES)
+def test_a_renamed_field_is_found_wherever_it_is(way, kind, place):
+    check(WAYS[way], kind, (PLACES | TAGGED_PLACES)[place])
+
+
+def test_a_renamed_field_is_found_in_a_subclass_a_set_and_a_key():
+    def in_subclass(cls, value):
+        base = dataclasses.make_dataclass("Base", [], frozen=True)
+        kept.append(sub := dataclasses.make_dataclass("Sub", [("payment", cls)], bases=(base,), frozen=True))
+        return base, sub(value)
+
+    kept = []
+    for place in in_subclass, lambda cls, value: (set[cls], {value}), lambda cls, value: (dict[cls, int], {value: 1}):
+        check(WAYS["argument"], "dataclass", place)
+
+
+@pytest.mark.parametrize("way", [WAYS["argument"], WAYS["reply"], WAYS["read state"], *PLAIN_WAYS.values()])
+def test_a_field_that_is_only_added_or_only_removed_fits(way):
+    small, large = payment("cents"), payment("cents", "tip")
+    assert way(small, small(5), large) == large(5, 0)
+    assert way(large, large(5, 1), small) == small(5)
+
+
+def test_one_instance_may_lose_a_field_while_another_gains_one():
+    small, large = payment("cents"), payment("cents", "tip")
+    assert WAYS["argument"](tuple[small, large], (small(1), large(2, 3)), tuple[large, small]) == (large(1, 0), small(2))
+
+
+@pytest.mark.parametrize("way", WAYS | PLAIN_WAYS)
+def test_former_fields_drop_a_field_and_follow_several_renames(way):
+    old, new = payment("total", "coupon"), payment("cents", "tip", total="amount", amount="cents", coupon=None)
+    assert (WAYS | PLAIN_WAYS)[way](old, old(500, 7), new) == new(500, 0)
+
+
+def test_a_former_field_is_not_reported_as_unknown_and_never_replaces_a_present_one():
+    old, new = payment("cents", "amount"), payment("amount", cents="amount")
+    incoming = ActorClass(shop(new)).reader.read(*encode_content(None, old(1, 2)))
+    assert (incoming.content, incoming.unknown) == (new(2), ())
+
+
+def test_a_misspelled_former_field_still_stops():
+    old = payment("cents")
+    with pytest.raises(RejectRecord, match=r"'amuont'.*Payment\.amount"):
+        as_message(old, old(500), payment("amount", cents="amuont"))
+
+
+@pytest.mark.parametrize("from_topic", [False, True])
+def test_data_without_a_class_stays_lenient_and_is_renamed_too(from_topic):
+    for cls, expected in (payment("amount"), 0), (payment("amount", cents="amount"), 500):
+        assert Classes(cls).decode(b'{"cents":500}', None, from_topic) == cls(expected)
+
+
+def test_only_the_member_of_a_union_that_reads_an_object_renames_its_fields():
+    class Card(pydantic.BaseModel):
+        __former_fields__ = {"cents": "amount"}
+        kind: Literal["card"]
+        amount: Decimal = pydantic.Field(alias="Amount")
+
+    class Cash(pydantic.BaseModel):
+        kind: Literal["cash"]
+        cents: int = 0
+
+    data = b'[{"kind":"cash","cents":1},{"kind":"card","cents":"0.10000000000000000001"}]'
+    expected = [Cash(kind="cash", cents=1), Card(kind="card", Amount="0.10000000000000000001")]
+    assert task(list[Card | Cash]).decode_result(data) == expected
+
+
+class ByAlias(pydantic.BaseModel):
+    amount: int = pydantic.Field(0, validation_alias=pydantic.AliasChoices("amount", "cents"))
+
+
+class ByValidator(pydantic.BaseModel):
+    amount: int = 0
+
+    @pydantic.model_validator(mode="before")
+    @classmethod
+    def convert(cls, given):
+        return {"amount": given["cents"]} | given if "cents" in given else given
+
+
+class WithNewField(ByValidator):
+    id: uuid.UUID = pydantic.Field(default_factory=uuid.uuid4)
+
+
+class Derived(pydantic.BaseModel):
+    cents: int
+    amount: int = 0
+
+    @pydantic.model_validator(mode="after")
+    def derive(self):
+        self.amount = self.cents
+        return self
+
+
+@pytest.mark.parametrize("cents", [0, 500])
+@pytest.mark.parametrize(
+    ("cls", "more"), [(ByAlias, {"coupon": 1}), (ByValidator, {"coupon": 1}), (Derived, {"coupon": 1}), (WithNewField, {})]
+)
+def test_a_field_that_an_alias_or_a_validator_fills_does_not_count(cls, more, cents):
+    assert task(cls).decode_result(json.dumps({"cents": cents} | more).encode()).amount == cents
+
+
+def test_a_validator_that_fills_one_field_does_not_hide_the_rename_of_another():
+    with pytest.raises(UndecodablePayload, match=r"'key'.*WithNewField\.id"):
+        task(WithNewField).decode_result(b'{"cents":5,"key":"a"}')
+
+
+def test_an_actor_continues_with_a_renamed_state():
+    @dataclasses.dataclass
+    class Ledger:
+        __former_fields__: ClassVar = {"cents": "amount", "coupon": None}
+        amount: int = 0
+        due: datetime | None = None
+
+    class Account(ClusterActor[Ledger]):
+        def add(self) -> None:
+            self.state.amount += 1
+
+    due = {"$coterie": "datetime", "$value": "2027-03-27T09:00:00+00:00", "$zone": "Europe/Lisbon"}
+    with LocalActor(Account, state={"cents": 500, "coupon": "A", "due": due}) as account:
+        account.ask(Account.add)
+        assert (account.state.amount, account.state.due.tzinfo) == (501, ZoneInfo("Europe/Lisbon"))
