@@ -67,11 +67,6 @@ class Deliver:
     later: Sequence[tuple[list[record_batch.Record], int, float]] = ()
     token: int = 0
 
-    def without_hidden_headers(self) -> Deliver:
-        """Return a copy for another process, whose version may not hide them."""
-        later = [(record_batch.without_hidden(records), index, written) for records, index, written in self.later]
-        return attrs.evolve(self, records=record_batch.without_hidden(self.records), later=later)
-
     def batches(self) -> Iterator[Deliver]:
         """Yield this batch, and then each of `later`."""
         yield self

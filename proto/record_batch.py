@@ -52,11 +52,13 @@ MESSAGE_ID_HEADER: Final = "\x1fi"  # the `message_id` of an actor's message, fo
 # No version copies these two into a dead letter, because they begin like `ORDER_HEADER`.
 PROCESS_HEADER: Final = "\x1fop"  # the process that has sent a message
 CALLER_HEADER: Final = "\x1foa"  # the JSON of the `Sender`, if that is an actor
+# The JSON of an actor's message or reply with type tags. It is "" if the data of a reply already is that JSON. 0.11.0 doesn't hide it.
+EXACT_HEADER: Final = "coterie-exact"
 _OF_HISTORY: Final = (MESSAGE_ID_HEADER, PROCESS_HEADER, CALLER_HEADER)
 _OF_TICKS: Final = (REACHED_HEADER, SHIFT_HEADER, CRON_HEADER, PLAN_HEADER, UNPLANNED_HEADER, RUNG_HEADER)
 HIDDEN_HEADERS: Final = frozenset(
     (*_OF_TICKS, *_OF_HISTORY, CLASS_HEADER, ORDER_HEADER, KEY_HEADER, TIMER_HEADER, NUMBER_HEADER, ERASES_HEADER, BUDGET_HEADER)
-)
+) | {EXACT_HEADER}
 IDENTITY_HEADER: Final = "dead-letter-identity"  # of an actor's message that runs again. A requeue publishes it, so it isn't hidden
 
 EntryKind = Literal["batch", "roster", "topics", "unknown"]
@@ -110,11 +112,6 @@ def visible(headers: dict[str, str] | None) -> dict[str, str] | None:
     if HIDDEN_HEADERS.isdisjoint(headers):
         return headers
     return {name: value for name, value in headers.items() if name not in HIDDEN_HEADERS}
-
-
-def without_hidden(records: list[Record]) -> list[Record]:
-    """Return records with only what a handler sees: data and visible headers."""
-    return [each if each.__class__ is bytes else [each[0], None, shown] if (shown := visible(each[2])) else each[0] for each in records]
 
 
 def has_ids(records: Sequence[Record]) -> bool:

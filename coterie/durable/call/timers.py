@@ -17,7 +17,7 @@ from coterie.actors.runtime.durations import LONGEST, Duration, seconds
 from coterie.durable.call.call import Keeper
 from coterie.durable.encoding.digests import digest_of
 from coterie.durable.encoding.incoming import MessageReader
-from coterie.durable.encoding.methods import MethodCall, encode_content
+from coterie.durable.encoding.methods import MethodCall, encode_content, whole_content
 from coterie.durable.hints import P
 from coterie.durable.turns.calendar import first_plan
 from coterie.proto.packing import pack
@@ -75,12 +75,14 @@ class Timers:
             raise InvalidRequest(f"the timer {text!r} needs exactly one of after=…, at=…, every=… and cron=…")
         if cron is None and tz != "UTC":
             raise InvalidRequest(f"the timer {text!r} has tz={tz!r:.80}, which is only for cron=…; leave it out")
-        data, headers = encode_content(self._reader.cls, _content(text, message, args, kwargs))
+        given = _content(text, message, args, kwargs)
+        sent = encode_content(self._reader.cls, given)
+        data, headers = whole_content(self._reader.cls, given, sent)
         try:
             content = self._reader.read(data, headers).content
         except RejectRecord as error:
             raise InvalidRequest(f"the timer {text!r} could never be handled: {error}") from None
-        change = TimerChange(text, data, headers)
+        change = TimerChange(text, *sent)
         if at is not None:
             change = change._replace(at=_moment(text, at))
         elif every is not None:

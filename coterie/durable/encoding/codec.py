@@ -8,10 +8,11 @@ from functools import cache, lru_cache, partial
 from typing import Any, Final, NamedTuple
 
 from coterie.actors.errors import InvalidRequest, PayloadTooLarge, UndecodablePayload
-from coterie.proto.record_batch import CLASS_HEADER
+from coterie.proto.record_batch import CLASS_HEADER, EXACT_HEADER
 from coterie.sdk import payloads
 from coterie.sdk.payloads import renames
 from coterie.sdk.payloads.exact import ExactCodec
+from coterie.sdk.payloads.exact.differences import Differences
 from coterie.sdk.payloads.exact.tags import lost_paths
 from coterie.sdk.payloads.reading import read_json
 from coterie.sdk.payloads.shapes import Shape, has_fields
@@ -22,8 +23,6 @@ from coterie.state.durable.messages import MAX_DATA, label_in
 BYTES: Final = "bytes"
 _BINARY: Final = (bytes, bytearray, memoryview)
 _SCALARS: Final = (bool, int, float, str)
-# This header of a reply holds the reply's JSON with type tags. The header is "" if the reply's data already is that JSON.
-EXACT_HEADER: Final = "coterie-exact"
 # This text replaces the class name of a reply that only has the form with type tags. A caller of 0.6.0 quotes the text in its error.
 _ONLY_EXACT: Final = "a reply of coterie 0.7.0"
 ANY_JSON: Final = payloads.decoder()
@@ -53,10 +52,15 @@ def _encoder(cls: type) -> Callable[[object], bytes]:
 
 
 def encode_message(value: object) -> Encoded:
-    """Encode a message for a mailbox. Raises InvalidRequest or PayloadTooLarge."""
+    """Encode a message with all its fields. Raises InvalidRequest or PayloadTooLarge."""
     name = _name_of(value)
     cls: type = type(value)
     return Encoded(limited("message", _encoder(cls)(value)), {CLASS_HEADER: name} if name else None)
+
+
+@lru_cache(maxsize=4096)
+def _exact_codec(shape: Shape) -> ExactCodec:
+    return ExactCodec(shape.hint, "message")
 
 
 def _names_of(cls: object) -> set[str]:
@@ -130,7 +134,19 @@ class Classes:
     def decode(self, data: bytes, headers: dict[str, str] | None, from_topic: bool = False) -> Any:
         """Return a value as the class that was sent. Raises UndecodablePayload."""
         name = label_in(headers)
-        return renames.read(self._shape_for(name), partial(self._decode_named, name, from_topic), data, is_lenient=not name)
+        value = renames.read(self._shape_for(name), partial(self._decode_named, name, from_topic), data, is_lenient=not name)
+        exact = headers.get(EXACT_HEADER) if headers and not from_topic else None
+        return self._with_details(name, value, exact.encode()) if exact and self._members else value
+
+    def _with_details(self, name: str, value: object, exact: bytes) -> object:
+        """Read a message again with its time zones and unset fields, if they fit its type."""
+        with contextlib.suppress(InvalidRequest, UndecodablePayload):
+            codec = _exact_codec(self._shape_for(name))
+            detailed = renames.read(codec.shape, codec.decode, exact, is_lenient=True)
+            # The sender has inferred the type of a container. A receiver with another type could take its tags for data.
+            if (name and has_fields(type(value))) or not Differences(value, detailed, "").loss:
+                return detailed
+        return value
 
     def _decode_named(self, name: str, from_topic: bool, data: bytes) -> Any:
         if not self._members and name in ("", BYTES):

@@ -12,6 +12,7 @@ import pykka
 
 from coterie.actors.errors import InvalidRequest
 from coterie.durable.encoding.codec import Classes, Encoded, encode_message, limited
+from coterie.durable.encoding.exact_messages import as_sent
 from coterie.proto.record_batch import CLASS_HEADER
 from coterie.sdk.calls.annotations import RESULT, Annotations
 from coterie.sdk.payloads import renames
@@ -58,6 +59,11 @@ class Method:
             check_handler(owner, function)
         self._bound = MethodType(function, owner)  # The method is bound only so that its parameters can be inspected without `self`.
         self.arguments = _Arguments(self._label, self._bound, {}, noun="method")
+
+    @cached_property
+    def whole_arguments(self) -> _Arguments:
+        """The codec that also writes the unset fields of models."""
+        return _Arguments(self._label, self._bound, {}, noun="method", omits_unset=False)
 
     @cached_property
     def replies(self) -> Classes:
@@ -149,4 +155,18 @@ def read_call(args: tuple[object, ...], kwargs: dict[str, object], allowed: tupl
 
 def encode_content(cls: type | None, content: object) -> Encoded:
     """Encode a message or a `MethodCall` for an actor of this class."""
-    return method_of(cls, content.method).encode(content) if isinstance(content, MethodCall) else encode_message(content)
+    return method_of(cls, content.method).encode(content) if isinstance(content, MethodCall) else as_sent(content, encode_message(content))
+
+
+def whole_content(cls: type | None, content: object, sent: Encoded) -> Encoded:
+    """Return the encoding of a message or a call with its unset fields, and no details.
+
+    The ids of asks and the digests of timers are stored, so they hash this form, which is that of 0.11.0.
+
+    Args:
+        sent: The result of `encode_content`.
+    """
+    if not isinstance(content, MethodCall):
+        return encode_message(content)
+    method = method_of(cls, content.method)
+    return sent._replace(data=method.whole_arguments.encode(content.args, content.kwargs)) if method.arguments.has_omitted else sent

@@ -20,7 +20,7 @@ from msgspec import Meta, Raw
 from coterie.actors.errors import InvalidRequest
 from coterie.node.operations.actor_calls import Document
 from coterie.proto.packing import pack
-from coterie.proto.record_batch import CLASS_HEADER, CRON_HEADER, MAX_NAME, UNPLANNED_HEADER
+from coterie.proto.record_batch import CLASS_HEADER, CRON_HEADER, EXACT_HEADER, MAX_NAME, UNPLANNED_HEADER
 from coterie.proto.shown_arguments import arguments_document
 from coterie.state.durable.messages import (
     MAX_DATA,
@@ -74,6 +74,7 @@ class _Timer(msgspec.Struct, forbid_unknown_fields=True, rename={"cls": "class"}
     call: bytes | None = None
     cls: str | None = None
     message: Raw = Raw()
+    exact: str = ""  # This text is the JSON of the message with tags, if it has a time zone.
     digest: Annotated[str, Meta(pattern=r"^[0-9a-f]{0,32}\Z")] = ""
 
 
@@ -228,6 +229,8 @@ def _written_timer(timer: Document) -> bytes:
     digest = timer.get("digest")
     if digest and timer["every"] and digest != _usual_digest(_milliseconds(timer["every"]), data, timer["method"], timer["class"]):
         fields["digest"] = digest
+    if "exact" in timer:
+        fields["exact"] = timer["exact"]
     if not timer["method"]:
         return b'%b,"message":%b}' % (_compact(fields | {"class": timer["class"]})[:-1], state_as_json(data))
     fields |= {"method": timer["method"], "arguments": timer["arguments"]}
@@ -346,12 +349,12 @@ def _read_timer(timer: _Timer) -> TimerChange:
         data = state_from_json(bytes(timer.message))[1]
     else:
         raise ValueError(f'its timer {timer.name!r} needs either "method" with "arguments", or "class" with "message"')
-    _check_size(f"the message of its timer {timer.name!r}", data, MAX_DATA)
+    _check_size(f"the message of its timer {timer.name!r}", data + timer.exact.encode(), MAX_DATA)
     if timer.cron is not None:
         return _with_calendar(timer, timer.cron, data)
     every = _milliseconds(timer.every)
     digest = (timer.digest or _usual_digest(every, data, timer.method, timer.cls)) if every else ""
-    return TimerChange(timer.name, data, _headers(timer.method, timer.cls), at=_milliseconds(timer.due), every=every, digest=digest)
+    return TimerChange(timer.name, data, _headers(timer), at=_milliseconds(timer.due), every=every, digest=digest)
 
 
 def _with_calendar(timer: _Timer, cron: str, data: bytes) -> TimerChange:
@@ -362,9 +365,7 @@ def _with_calendar(timer: _Timer, cron: str, data: bytes) -> TimerChange:
     except InvalidRequest as error:
         raise ValueError(f"its timer {timer.name!r} has {error}") from None
     headers = (
-        (_headers(timer.method, timer.cls) or {})
-        | {CRON_HEADER: schedule}
-        | ({} if timer.planned else {UNPLANNED_HEADER: str(_milliseconds(timer.due))})
+        (_headers(timer) or {}) | {CRON_HEADER: schedule} | ({} if timer.planned else {UNPLANNED_HEADER: str(_milliseconds(timer.due))})
     )
     return TimerChange(timer.name, data, headers, at=_milliseconds(timer.due), digest=calendar_digest(schedule))
 
@@ -373,9 +374,9 @@ def _milliseconds(seconds: float | None) -> int:
     return round((seconds or 0) * 1000)
 
 
-def _headers(method: str | None, cls: str | None) -> dict[str, str] | None:
-    label = method + METHOD if method else cls
-    return {CLASS_HEADER: label} if label else None
+def _headers(timer: _Timer) -> dict[str, str] | None:
+    label = timer.method + METHOD if timer.method else timer.cls
+    return {name: value for name, value in ((CLASS_HEADER, label), (EXACT_HEADER, timer.exact)) if value} or None
 
 
 def _call_of(timer: _Timer) -> bytes:

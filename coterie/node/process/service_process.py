@@ -16,7 +16,6 @@ import pykka
 
 from coterie.actors.errors import CoterieError, HandlerFailed, Indeterminate
 from coterie.actors.handler_messages import (
-    Deliver,
     HandleRead,
     HandleWrite,
     LeadershipCheck,
@@ -88,8 +87,6 @@ class ServiceProcess:
     def call(self, handler: int, message: Any, answer: LightFuture) -> None:
         """Send a message to a handler of this process."""
         check = 0
-        if message.__class__ is Deliver:
-            message = message.without_hidden_headers()
         if isinstance(message, HandleRead) and message.leadership is not None:
             check = next(self._numbers)
             self._checks[check] = message.leadership

@@ -50,10 +50,11 @@ def is_constant(state: object) -> bool:
     if not has_fields(type(state)):
         return not state
     cls: type = type(state)
-    for name, default in defaults_of(cls).items():
-        value = getattr(state, name, None)
-        # Only a factory that is a class can count as constant. Any other factory may give another value tomorrow, even if it gives the same
-        # value twice today.
-        if not (is_constant(value) if isinstance(default.factory, type) else value is default.value or value == default.value):
-            return False
-    return True
+    return all(is_constant_default(getattr(state, name, None), default) for name, default in defaults_of(cls).items())
+
+
+def is_constant_default(value: object, default: Default) -> bool:
+    """Return whether a field's value is its default, which is the same each time."""
+    # Only a factory that is a class can count as constant. Any other factory may give another value tomorrow, even if it gives the same
+    # value twice today.
+    return is_constant(value) if isinstance(default.factory, type) else value is default.value or bool(value == default.value)

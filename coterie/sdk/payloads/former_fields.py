@@ -8,20 +8,18 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import lru_cache
 from itertools import repeat
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 
 from coterie.sdk.payloads.exact import tags
+from coterie.sdk.payloads.reading import read_exactly
 from coterie.sdk.payloads.shapes import Shape, has_fields, is_struct, keys_of
 from coterie.sdk.payloads.unknown_fields import has_records, is_record, known_keys, members_for
 from coterie.sdk.payloads.writing import write
 
 # This maps each earlier key to its successor. None drops the key.
 Former = Mapping[str, str | None]
-
-# Fractions stay as they were written, since a `Decimal` may have more digits than a float.
-_read_exactly: Final = msgspec.json.Decoder(float_hook=lambda text: msgspec.Raw(text.encode())).decode
 
 
 @lru_cache(maxsize=4096)
@@ -48,7 +46,7 @@ def renamed(shape: Shape, data: bytes, former: Callable[[Any], Former] = former_
         former: Returns the changes for a class.
     """
     try:
-        plain = _read_exactly(data)
+        plain = read_exactly(data)
         changes = list(_changes(shape, plain, former))
     except (ValueError, msgspec.DecodeError, RecursionError):  # The reader reports what is wrong with such data.
         return data

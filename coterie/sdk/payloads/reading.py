@@ -39,6 +39,8 @@ Reader = Callable[[Any], Any]  # A reader takes bytes or `msgspec.Raw`.
 MISMATCH: Final = (ValueError, TypeError, msgspec.DecodeError)  # In msgspec 0.20, `DecodeError` is not a ValueError.
 
 read_json: Final = msgspec.json.Decoder().decode
+# This reader leaves fractions as they were written, since a `Decimal` may have more digits than a float.
+read_exactly: Final = msgspec.json.Decoder(float_hook=lambda text: msgspec.Raw(text.encode())).decode
 _object: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _array: Final = msgspec.json.Decoder(list[msgspec.Raw]).decode
 _QUOTED: Final = re.compile(r"(Invalid (?:enum )?value) (?!- at ).*?((?: - at (?:`key` in )?`\$[\w.\[\]]*`)?)$", re.DOTALL)

@@ -27,6 +27,8 @@ from coterie.sdk.calls.annotations import RESULT, Annotations
 from coterie.sdk.calls.signatures import name_of, signature_of
 from coterie.sdk.payloads import renames
 from coterie.sdk.payloads.shapes import Shape, has_fields, is_typed_dict
+from coterie.sdk.payloads.unknown_fields import has_records
+from coterie.sdk.payloads.unset import without_unset
 from coterie.state.tasks.commands import MAX_ARGUMENTS
 from coterie.transport.interruptions import ignoring_errors
 from coterie.transport.logs import Log
@@ -100,9 +102,17 @@ class TaskCodec:
 
     Args:
         noun: What errors call the function.
+        omits_unset: The unset fields of pydantic's models are left out of arguments.
+
+    Attributes:
+        has_omitted: Whether that has happened to any call so far.
     """
 
-    def __init__(self, name: str, function: Callable[..., object], names: Mapping[str, object], noun: str = "task") -> None:
+    def __init__(
+        self, name: str, function: Callable[..., object], names: Mapping[str, object], noun: str = "task", omits_unset: bool = True
+    ) -> None:
+        self._omits_unset = omits_unset
+        self.has_omitted = False
         self._name = name
         self._subject = f"{noun} {name!r}"
         self._function, self._annotations = function, Annotations(function, names)
@@ -133,10 +143,18 @@ class TaskCodec:
             if member and (hint := _members(hint).get(member)) is None:
                 raise InvalidRequest(f"its annotation has no member {member}")
             codec = _codec(hint, strict, functools.partial(self._typed, parameter=whole))
+            if self._omits_unset and whole != RESULT and has_records(shape := Shape(_readable(hint))):
+                codec = codec._replace(encode=functools.partial(self._without_unset, shape, codec))
             if _is_loose(hint):
                 codec = _warning_once(codec, self._where("result" if whole == RESULT else f"argument {whole!r}"))
             self._codecs[parameter] = codec
         return codec
+
+    def _without_unset(self, shape: Shape, codec: _Codec, value: object) -> bytes:
+        data = without_unset(shape, codec.decode, value, whole := codec.encode(value))
+        if data is not whole:
+            self.has_omitted = True
+        return data
 
     def _hint(self, parameter: str) -> tuple[object, bool]:
         """Return the type of one value, and `strict` for `_codec`. Raises InvalidRequest."""
