@@ -354,7 +354,9 @@ def _read_timer(timer: _Timer) -> TimerChange:
         return _with_calendar(timer, timer.cron, data)
     every = _milliseconds(timer.every)
     digest = (timer.digest or _usual_digest(every, data, timer.method, timer.cls)) if every else ""
-    return TimerChange(timer.name, data, _headers(timer), at=_milliseconds(timer.due), every=every, digest=digest)
+    return TimerChange(
+        timer.name, data, _headers(timer.method, timer.cls, timer.exact), at=_milliseconds(timer.due), every=every, digest=digest
+    )
 
 
 def _with_calendar(timer: _Timer, cron: str, data: bytes) -> TimerChange:
@@ -365,7 +367,9 @@ def _with_calendar(timer: _Timer, cron: str, data: bytes) -> TimerChange:
     except InvalidRequest as error:
         raise ValueError(f"its timer {timer.name!r} has {error}") from None
     headers = (
-        (_headers(timer) or {}) | {CRON_HEADER: schedule} | ({} if timer.planned else {UNPLANNED_HEADER: str(_milliseconds(timer.due))})
+        (_headers(timer.method, timer.cls, timer.exact) or {})
+        | {CRON_HEADER: schedule}
+        | ({} if timer.planned else {UNPLANNED_HEADER: str(_milliseconds(timer.due))})
     )
     return TimerChange(timer.name, data, headers, at=_milliseconds(timer.due), digest=calendar_digest(schedule))
 
@@ -374,9 +378,9 @@ def _milliseconds(seconds: float | None) -> int:
     return round((seconds or 0) * 1000)
 
 
-def _headers(timer: _Timer) -> dict[str, str] | None:
-    label = timer.method + METHOD if timer.method else timer.cls
-    return {name: value for name, value in ((CLASS_HEADER, label), (EXACT_HEADER, timer.exact)) if value} or None
+def _headers(method: str | None, cls: str | None, exact: str = "") -> dict[str, str] | None:
+    label = method + METHOD if method else cls
+    return {name: value for name, value in ((CLASS_HEADER, label), (EXACT_HEADER, exact)) if value} or None
 
 
 def _call_of(timer: _Timer) -> bytes:

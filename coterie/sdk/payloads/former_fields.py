@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 
+from coterie.actors.errors import UndecodablePayload
 from coterie.sdk.payloads.exact import tags
 from coterie.sdk.payloads.reading import read_exactly
 from coterie.sdk.payloads.shapes import Shape, has_fields, is_struct, keys_of
@@ -28,7 +29,7 @@ def former_keys(cls: Any) -> Former:
     if not has_fields(cls):
         return {}
     keys = keys_of(cls)
-    declared = {old: new for base in reversed(cls.__mro__) for old, new in vars(base).get("__former_fields__", {}).items()}
+    declared = {old: new for base in reversed(cls.__mro__) for old, new in _declared_by(base).items()}
     former: dict[str, str | None] = {}
     for old in declared.keys() - keys.values():  # A key that the class writes today is never renamed.
         new = declared[old]
@@ -37,6 +38,14 @@ def former_keys(cls: Any) -> Former:
         former[old] = keys.get(new, new)
     # If the data has several earlier names of one field, the one that is listed last wins.
     return {old: former[old] for old in reversed(declared) if old in former}
+
+
+def _declared_by(cls: type) -> Former:
+    given = vars(cls).get("__former_fields__", {})
+    if not isinstance(given, Mapping) or not all(isinstance(old, str) and isinstance(new, str | None) for old, new in given.items()):
+        remedy = 'give a dict such as {"cents": "amount", "coupon": None}'
+        raise UndecodablePayload(f"{cls.__name__}.__former_fields__ is {given!r:.80}; {remedy}")
+    return given
 
 
 def renamed(shape: Shape, data: bytes, former: Callable[[Any], Former] = former_keys) -> bytes:

@@ -12,13 +12,14 @@ from typing import Any, NamedTuple
 
 from coterie.actors.errors import UndecodablePayload
 from coterie.sdk import payloads
-from coterie.sdk.payloads.comparing import _is_derived
+from coterie.sdk.payloads.comparing import _is_derived, _writes_itself
 from coterie.sdk.payloads.defaults import defaults_of
 from coterie.sdk.payloads.exact import tags
 from coterie.sdk.payloads.former_fields import former_keys, renamed
+from coterie.sdk.payloads.reading import read_json
 from coterie.sdk.payloads.shapes import Shape, has_fields, is_model, is_pydantic
 from coterie.sdk.payloads.unknown_fields import Dropped, dropped_fields, is_recursion, names_of_dropped
-from coterie.sdk.payloads.writing import every_part
+from coterie.sdk.payloads.writing import every_part, write
 
 Decode = Callable[[bytes], Any]
 
@@ -47,6 +48,8 @@ def read(shape: Shape, decode: Decode, data: bytes, is_lenient: bool = False) ->
     Args:
         is_lenient: The data carries no class, so another program may have written it. Only `__former_fields__` applies to it.
     """
+    if not _classes_in(shape).classes:
+        return decode(data)
     data = with_current_fields(shape, data)
     value = decode(data)
     if not is_lenient:
@@ -117,6 +120,9 @@ def _defaulted(dropped: Dropped, value: object) -> list[str]:
     if not is_pydantic(cls):
         return names
     instances = _instances(cls, value)
+    # A serializer may write a key that is no field. `dropped_fields` notices that only in JSON without tags.
+    if _writes_itself(cls) and any(isinstance(own := read_json(write(each)), dict) and dropped.key in own for each in instances):
+        return []
     fields = cls.model_fields if is_model(cls) else cls.__pydantic_fields__
     return [name for name in names if not fields[name].exclude and not all(_is_filled(each, name) for each in instances)]
 

@@ -227,3 +227,22 @@ def test_an_actor_continues_with_a_renamed_state():
     with LocalActor(Account, state={"cents": 500, "coupon": "A", "due": due}) as account:
         account.ask(Account.add)
         assert (account.state.amount, account.state.due.tzinfo) == (501, ZoneInfo("Europe/Lisbon"))
+
+
+def test_a_model_that_writes_its_own_keys_fits_itself():
+    class Event(pydantic.BaseModel):
+        note: str | None = None
+
+        @pydantic.model_serializer(mode="wrap")
+        def without_none(self, write):
+            return {"version": 1} | {key: part for key, part in write(self).items() if part is not None}
+
+    value = datetime(2027, 1, 1, tzinfo=ZoneInfo("Europe/Lisbon")), Event()
+    for way in WAYS["argument"], WAYS["reply"]:
+        assert way(tuple[datetime, Event], value, tuple[datetime, Event]) == value
+
+
+def test_former_fields_that_are_no_dict_are_named():
+    old, new = payment("cents"), KINDS["dataclass"](body(["amount"], ("cents",)))
+    with pytest.raises(RejectRecord, match=r"Payment.__former_fields__ is \('cents',\); give a dict"):
+        as_message(old, old(500), new)
