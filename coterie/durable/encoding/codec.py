@@ -139,7 +139,7 @@ class Classes:
         return self._with_details(name, value, exact.encode()) if exact and self._members else value
 
     def _with_details(self, name: str, value: object, exact: bytes) -> object:
-        """Read a message again with its time zones and unset fields, if they fit its type."""
+        """Read a message again with its time zones and unset fields, if those fit."""
         with contextlib.suppress(InvalidRequest, UndecodablePayload):
             codec = _exact_codec(self._shape_for(name))
             detailed = renames.read(codec.shape, codec.decode, exact, is_lenient=True)

@@ -159,7 +159,7 @@ def encode_content(cls: type | None, content: object) -> Encoded:
 
 
 def whole_content(cls: type | None, content: object, sent: Encoded) -> Encoded:
-    """Return the encoding of a message or a call with its unset fields, and no details.
+    """Encode a message or a call with all fields, and without the header of zones.
 
     The ids of asks and the digests of timers are stored, so they hash this form, which is that of 0.11.0.
 

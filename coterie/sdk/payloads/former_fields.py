@@ -34,8 +34,9 @@ def former_keys(cls: Any) -> Former:
     for old in declared.keys() - keys.values():  # A key that the class writes today is never renamed.
         new = declared[old]
         for _ in declared:  # The field may have been renamed again. The bound ends a circle.
-            new = new if new in keys else declared.get(new, new)
-        former[old] = keys.get(new, new)
+            if new is not None and new not in keys:
+                new = declared.get(new, new)
+        former[old] = None if new is None else keys.get(new, new)
     # If the data has several earlier names of one field, the one that is listed last wins.
     return {old: former[old] for old in reversed(declared) if old in former}
 
@@ -115,7 +116,7 @@ def _parts(shape: Shape, part: object) -> Iterable[tuple[Shape, object]]:
 
 
 def _best_member(members: list[Shape], part: object) -> Shape | None:
-    """Return the member of a union that a part was written as, unless that is unclear."""
+    """Return the member of a union that a part was written as, if that is clear."""
     if len(members) == 1:
         return members[0]
     # The reader can't be asked, since it may refuse the part until its keys are changed.

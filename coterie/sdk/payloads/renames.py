@@ -58,7 +58,7 @@ def read(shape: Shape, decode: Decode, data: bytes, is_lenient: bool = False) ->
 
 
 def unknown_fields(shape: Shape, data: bytes, value: object) -> tuple[str, ...]:
-    """Return names such as "Item.gift" for the fields that `read` has dropped unasked."""
+    """Return names such as "Item.gift" for the unknown fields that `read` dropped."""
     return names_of_dropped(dropped_fields(shape, with_current_fields(shape, data), value))
 
 
@@ -79,7 +79,7 @@ def _classes_in(shape: Shape) -> _Classes:
 
 
 def _former_with_subclasses(found: _Classes) -> set[bytes]:
-    """Return the former keys of all classes that a tag can name. An import may add one."""
+    """Return the former keys of all classes that a tag can name at present."""
     former = set(found.former)
     seen = set(found.classes)
     waiting = list(seen)

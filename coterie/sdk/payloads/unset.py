@@ -1,4 +1,4 @@
-"""Leaves the unset fields of pydantic's models out of JSON, so that they arrive unset.
+"""Leaves the unset fields of models out of JSON, so that they arrive unset.
 
 Only a field at a constant default is left out, since the reader fills it in again. So earlier releases read such JSON too.
 """
