@@ -6,6 +6,7 @@ import _thread
 import queue
 import sys
 import threading
+import time
 from collections.abc import Callable, Generator, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -101,7 +102,23 @@ class LightFuture(pykka.Future[T]):
     def set_get_hook(self, func: Any) -> None:
         if self._done:
             raise queue.Full
+        self._hook_lock = threading.RLock()
         self._get_hook = func
+
+    def _run_hook(self, hook: Callable[[float | None], T], timeout: float | None) -> T:
+        """Get the value from the hook, which runs once for all threads unless it raises."""
+        began = time.monotonic()
+        if not self._hook_lock.acquire(blocking=False):
+            if not self._hook_lock.acquire(timeout=-1 if timeout is None else max(0.0, timeout)):
+                raise pykka.Timeout(f"{timeout} seconds")
+            timeout = None if timeout is None else max(0.0, timeout - (time.monotonic() - began))
+        try:
+            if not self._done:
+                self._value = hook(timeout)
+                self._done = True
+            return self._value
+        finally:
+            self._hook_lock.release()
 
     def on_done(self, callback: Callable[[], Any]) -> None:
         """Call `callback()` when the future is resolved, or now if it already is.
@@ -137,9 +154,7 @@ class LightFuture(pykka.Future[T]):
         """
         if not self._done:
             if self._get_hook is not None:
-                self._value = self._get_hook(timeout)
-                self._done = True
-                return self._value
+                return self._run_hook(self._get_hook, timeout)
             lock = _thread.allocate_lock()
             lock.acquire()
             self.on_done(lock.release)

@@ -14,6 +14,7 @@ from coterie.actors.handler import Record
 from coterie.actors.runtime.on_demand import OnDemand
 from coterie.durable.call.call import Inbox, open_call
 from coterie.durable.call.node import ActorNode, AsyncActorNode
+from coterie.durable.call.own_ref import OwnRef
 from coterie.durable.call.timers import Timers
 
 if TYPE_CHECKING:
@@ -45,7 +46,7 @@ class StatefulActor(Generic[S]):
     else:  # These attributes of pykka are made on first use, because they are costly and most keys never use them.
         actor_urn = OnDemand(lambda _: uuid.uuid4().urn)
         actor_stopped = OnDemand(lambda _: threading.Event())
-        _actor_ref = OnDemand(pykka.ActorRef)
+        _actor_ref = OnDemand(OwnRef)
 
         def __init__(self, /, *args: object, **kwargs: object) -> None:
             if getattr(super().__init__, "__func__", None) is pykka.Actor.__init__:
