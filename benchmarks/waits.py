@@ -50,13 +50,13 @@ class Order(ClusterActor[int]):
 
     def remind(self, sleeps: int) -> None:
         self.timers.set("approval", Order.total, after="3d")
-        self.is_counted = True
+        self._is_counted = True
 
     def total(self) -> int:
         return self.state
 
     def on_stop(self) -> None:
-        if not hasattr(self, "is_counted"):
+        if not hasattr(self, "_is_counted"):
             _left.release()
 
 

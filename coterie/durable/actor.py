@@ -12,6 +12,7 @@ import pykka
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.handler import Record
 from coterie.actors.runtime.on_demand import OnDemand
+from coterie.durable.call.attributes import FREE_NAMES, check_missing, note_assignment
 from coterie.durable.call.call import Inbox, open_call
 from coterie.durable.call.node import ActorNode, AsyncActorNode
 from coterie.durable.call.own_ref import OwnRef
@@ -54,6 +55,16 @@ class StatefulActor(Generic[S]):
             else:  # A mixin stands between this class and pykka's, so the mixin's constructor must run.
                 super().__init__(*args, **kwargs)
 
+        def __setattr__(self, name, value):
+            if name not in FREE_NAMES and not name.startswith("_"):
+                note_assignment(self, name)
+            super().__setattr__(name, value)
+
+        def __getattr__(self, name):
+            check_missing(self, name)
+            # Without a mixin's `__getattr__`, the usual lookup raises its error again, which may be that of a property.
+            return getattr(super(), "__getattr__", super().__getattribute__)(name)
+
     @staticmethod
     def _create_actor_inbox() -> Any:
         return Inbox()
@@ -75,7 +86,7 @@ class StatefulActor(Generic[S]):
     def delete_key(self) -> None:
         """Delete this key's state, rows and timers, together with the current message.
 
-        Later messages find the first state. The call's later changes of state, rows and timers are dropped too, with a warning in the log.
+        Later messages find the first state. A later write of state, rows or timers in the same call raises InvalidRequest.
         Raises InvalidRequest in an actor without keys.
         """
         open_call(vars(self)["actor_inbox"], "delete_key").delete_key()

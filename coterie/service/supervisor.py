@@ -29,7 +29,7 @@ from coterie.actors.runtime.futures import refused
 from coterie.actors.runtime.outage import Outage
 from coterie.durable.caller.naming import Naming
 from coterie.sdk import INTERNAL_PACKAGES
-from coterie.sdk.calls.actor_call import warn_of_bypass
+from coterie.sdk.calls.actor_call import CURRENT_CALL, refuse_bypass
 from coterie.sdk.link import Link, R
 from coterie.sdk.link.start import open_link
 from coterie.service.functions import Functions
@@ -242,6 +242,8 @@ class SupervisorRef(Naming, pykka.ActorRef[S]):
             block: If False, return a future.
             timeout: Seconds to wait. None: the request's own timeout.
         """
+        if CURRENT_CALL.get() is not None:
+            _refuse_publish(message)
         if self._registering:
             self._keep_order(message, timeout)
         if message.__class__ is Publish and message.data.__class__ is bytes:
@@ -272,6 +274,8 @@ class SupervisorRef(Naming, pykka.ActorRef[S]):
         Raises:
             pykka.ActorDeadError: The supervisor has stopped.
         """
+        if CURRENT_CALL.get() is not None:
+            _refuse_publish(message)
         if self._registering:
             self._keep_order(message)
         if (collector := told.current.get()) is not None and message.__class__ in (Publish, PublishMany):
@@ -320,7 +324,6 @@ class SupervisorRef(Naming, pykka.ActorRef[S]):
         return lambda: self, self._request_timeout
 
     def _tell_for_handler(self, message: Publish | PublishMany, collector: told.TellCollector) -> None:
-        warn_of_bypass("the supervisor's own tell", "self.node.tell")
         try:
             message = self._prepare(message)
         except InvalidRequest as error:
@@ -450,6 +453,11 @@ class SupervisorRef(Naming, pykka.ActorRef[S]):
 
 
 _INTERNAL_MODULES: Final = tuple(f"coterie.{name}." for name in INTERNAL_PACKAGES)
+
+
+def _refuse_publish(message: object) -> None:
+    if isinstance(message, PublishMany) or (isinstance(message, Publish) and message.message_id is None):
+        refuse_bypass("the cluster's own publish", "self.node.tell(Publish(…))")
 
 
 def _is_for_node(message: object) -> bool:

@@ -93,8 +93,8 @@ class _OwnRows(Generic[K, V]):
         """
         data = self._codec.encode(value)
         with self._call.changing_rows(self._label) as rows:
+            self._call.check_write(self._label)
             rows.put(self._codec, row_id, value, data)
-            self._call.note_write(self._label)
 
     def append(self: _OwnRows[int, V], value: V) -> int:
         """Like `put` with the next number, which it returns.
@@ -105,9 +105,9 @@ class _OwnRows(Generic[K, V]):
             raise InvalidRequest(f"{self._label} has ids of the type str, so it has no next one; use put(id, value)")
         data = self._codec.encode(value)
         with self._call.changing_rows(self._label) as rows:
+            self._call.check_write(self._label)
             number = rows.last(self._codec.name) + 1
             rows.put(self._codec, number, value, data)
-            self._call.note_write(self._label)
         return number
 
     def delete(self, row_id: K) -> None:

@@ -54,7 +54,7 @@ from coterie.durable.hints import (
 )
 from coterie.durable.rows import Rows
 from coterie.proto.packing import pack
-from coterie.sdk.calls.actor_call import warn_of_bypass, warn_once
+from coterie.sdk.calls.actor_call import CURRENT_CALL, refuse_bypass, warn_of_bypass, warn_once
 from coterie.sdk.link import Link, first_call
 from coterie.state.codec import decode_result
 from coterie.state.commands import Refused, Stepped
@@ -118,8 +118,8 @@ class _Address(Generic[M_contra, R_co, S_co, A_co]):
         Args:
             timeout: Maximum seconds to wait. The default is `Config.request_timeout`.
             message_id: The actor handles one message with this id, until ten minutes after it has handled the first.
-            on_commit: Whether a `tell` inside a transaction of Django waits for the commit. Without a choice, a call there leaves at once,
-                and warns.
+            on_commit: Whether a `tell` inside a transaction of Django waits for the commit. Without a choice, a `tell` there raises
+                InvalidRequest, and an `ask` warns.
         """
         given: object = on_commit
         if given is not None and not isinstance(given, bool):
@@ -135,12 +135,14 @@ class _Address(Generic[M_contra, R_co, S_co, A_co]):
         # Only a caller with a non-empty tracing context can have a span to pass on, so only then is tracing checked again.
         if not TRACING.on and get_current():
             TRACING.refresh()
-        verb = "ask" if asks else "tell"
-        warn_of_bypass(f"the cluster's own actor_named(…).{verb}", f"self.node.actor_named(…).{verb}")
         # The cluster remembers the ticket for `keep` seconds. The value stays below `ID_TIME + ID_MARGIN`, because the cluster takes a
         # message with such a long `keep` for a message with a `message_id`.
         keep = min(math.ceil(seconds), ID_TIME - 1) + ID_MARGIN
         message_id = self._message_id if message_id is None else message_id
+        if asks:
+            warn_of_bypass("the cluster's own actor_named(…).ask", "self.node.actor_named(…).ask")
+        elif message_id is None:
+            refuse_bypass("the cluster's own actor_named(…).tell", "self.node.actor_named(…).tell")
         mail = mail_of(self.name, content, message_id, self._cls, self.key, keep, asks)
         if self._on_commit and not asks:
             if deferred_tells.hold(
@@ -148,19 +150,22 @@ class _Address(Generic[M_contra, R_co, S_co, A_co]):
             ):
                 return cast("LightFuture[Output]", succeeded())
         elif self._on_commit is not False and (is_open := TRANSACTIONS.is_open) is not None and is_open():
-            self._report_transaction()
+            self._report_transaction(asks)
         return self._submit(mail, seconds, blocks=self._blocks and self._waits)
 
-    def _report_transaction(self) -> None:
+    def _report_transaction(self, asks: bool) -> None:
         if self._on_commit:
             raise InvalidRequest(
                 f"an ask of the actor {self.name!r} can't wait for the commit, because the transaction waits for its reply; "
                 "use tell, ask after the atomic block, or choose using(on_commit=False)"
             )
-        warn_once(
+        text = (
             f"the actor {self.name!r} is called inside an atomic block, so it can't see the transaction's rows, and a rollback won't undo "
             "the call; use using(on_commit=True).tell(…) to wait for the commit, or using(on_commit=False) to send at once"
         )
+        if not asks and CURRENT_CALL.get() is None:
+            raise InvalidRequest(text)
+        warn_once(text)
 
     def _submit(self, mail: Mail, seconds: float, blocks: bool = False) -> LightFuture[Output]:
         link = first_call.within(seconds, self._link)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import reprlib
 import time
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 from uuid import UUID
 
 from coterie.actors.errors import InvalidRequest, PayloadTooLarge, describe
@@ -104,21 +104,14 @@ def _traced(headers: dict[str, str] | None) -> dict[str, str] | None:
     return (headers or None) if context is None else headers_of(context) | (headers or {})
 
 
-def letters_of(
-    sent: Publish | PublishMany | Tell, error: InvalidRequest | PayloadTooLarge, actor: str, node: str, rules: DeliveryRules
-) -> list[Output]:
-    """Return the dead letters for what `outputs_of` has refused."""
-    topic = f"{MAILBOX}{sent.name}" if isinstance(sent, Tell) else str(sent.topic)
-    topic = topic[: len(MAILBOX) + MAX_NAME].encode(errors="replace").decode()
-    data: Any = sent.message if isinstance(sent, Tell) else sent.data
-    letters = []
-    for value in data if isinstance(sent, PublishMany) and isinstance(data, list) else [data]:
-        content, whole = _content(value, min(rules.max_payload, MAX_DATA))
-        reason = f"the actor {actor!r} could not send this: {describe(error)}{'' if whole else '. The letter has only a part of the value'}"
-        headers = letter_headers(topic, 0, 0, time.time(), node, 1, reason) | (_class_of(value) if whole else {PARTIAL: "1"})
-        headers |= {KEY_HEADER: sent.key} if isinstance(sent, Tell) and sent.key else {}
-        letters.append(Output("publish", rules.letters, content, headers))
-    return letters
+def letter_of(sent: Tell, error: InvalidRequest | PayloadTooLarge, actor: str, node: str, rules: DeliveryRules) -> Output:
+    """Return the dead letter for a tell that `outputs_of` has refused."""
+    topic = f"{MAILBOX}{sent.name}"[: len(MAILBOX) + MAX_NAME].encode(errors="replace").decode()
+    content, whole = _content(sent.message, min(rules.max_payload, MAX_DATA))
+    reason = f"the actor {actor!r} could not send this: {describe(error)}{'' if whole else '. The letter has only a part of the value'}"
+    headers = letter_headers(topic, 0, 0, time.time(), node, 1, reason) | (_class_of(sent.message) if whole else {PARTIAL: "1"})
+    headers |= {KEY_HEADER: sent.key} if sent.key else {}
+    return Output("publish", rules.letters, content, headers)
 
 
 def _content(value: object, most: int) -> tuple[bytes, bool]:

@@ -20,6 +20,7 @@ from coterie.sdk.payloads import renames
 from coterie.sdk.payloads.defaults import is_constant
 from coterie.sdk.payloads.exact import ExactCodec
 from coterie.sdk.payloads.exact.containers import declared
+from coterie.sdk.payloads.exact.defaults import classes_in
 from coterie.sdk.payloads.exact.differences import Differences, Snapshot
 from coterie.sdk.payloads.exact.tags import lost_paths
 from coterie.state.durable.messages import MAX_DATA, MAX_GROWN_STATE, NO_STATE, STATE_IS_LOST
@@ -63,6 +64,11 @@ class StateCodec:
     def decode(self, data: bytes) -> Any:
         """Read a state that `load` or `encode` has accepted. Raises UndecodablePayload."""
         return self._exact.decode(renames.with_current_fields(self._shape, data))
+
+    @property
+    def classes(self) -> list[type]:
+        """The classes with fields that its values may have."""
+        return list(classes_in(self._shape))
 
     def first(self) -> Any:
         """Return the state of a new actor. Raises NoFirstState."""

@@ -14,7 +14,7 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from coterie.actors.errors import DeadlineExceeded
+from coterie.actors.errors import DeadlineExceeded, InvalidRequest
 from coterie.durable.encoding.failures import is_refusal, is_unstorable, overtime
 from coterie.durable.turns.asks import (
     RUN,
@@ -164,6 +164,8 @@ class Waits(RetriedWaits):
             self._is_noted &= start.timeout is None
         if self._cursor.knows(wait.id):
             self._replay(wait)
+        elif start.mistake:
+            self.fail(InvalidRequest(f"the call begins {describe_wait(start)} {start.mistake}"))
         self._advance()
 
     def _replay(self, wait: Tracked) -> None:

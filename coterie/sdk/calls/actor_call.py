@@ -1,4 +1,4 @@
-"""Warns if code in an actor's call sends past the commit of that call.
+"""Refuses or warns if code in an actor's call sends past the commit of that call.
 
 Tasks and the supervisor use this module, so it imports nothing of actors.
 """
@@ -9,6 +9,7 @@ from contextvars import ContextVar
 from functools import lru_cache
 from typing import Final, Protocol
 
+from coterie.actors.errors import InvalidRequest
 from coterie.transport.logs import Log
 
 LOG: Final = Log("coterie.actors")
@@ -22,6 +23,13 @@ class InProgress(Protocol):
 
     @property
     def actor_class(self) -> type: ...
+
+    @property
+    def is_in_method(self) -> bool:
+        """Whether the method of a stored message runs, outside its steps."""
+
+    def note_lock(self, lock: object) -> None:
+        """Note a lock that the running code requests."""
 
 
 CURRENT_CALL: Final[ContextVar[InProgress | None]] = ContextVar("coterie_actor_call", default=None)
@@ -38,6 +46,15 @@ def warn_of_late_change(actor_class: type) -> None:
         f"{actor_class.__qualname__} changes self.state from a task that has outlived its call, so the change may be lost; "
         "await the task inside its call, or make the change in a method that a timer or a message calls"
     )
+
+
+def refuse_bypass(what: str, remedy: str) -> None:
+    """Raise InvalidRequest if the method of a message sends `what` past `self.node`."""
+    if (call := CURRENT_CALL.get()) is not None and call.is_in_method:
+        raise InvalidRequest(
+            f"{call.actor_class.__qualname__} uses {what}, which acts at once, and again whenever its message runs again; "
+            f"use {remedy}, send it in a step, or give it an id that is the same in each attempt"
+        )
 
 
 def warn_of_bypass(what: str, remedy: str) -> None:

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 from coterie.actors.host_process.forks import ProcessLock, reset_after_fork
 from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, clock
+from coterie.sdk.calls.actor_call import CURRENT_CALL
 from coterie.sdk.holder import HolderPorts
 from coterie.sdk.link import Link, first_call
 from coterie.sdk.shared.lock_requests import LockItem, LockRequests
@@ -127,6 +128,8 @@ class Locks:
         try:
             taken_here.set((*taken, item))
             _items.add(item)
+            if (call := CURRENT_CALL.get()) is not None:
+                call.note_lock(item)
         except BaseException:  # A signal handler may raise here.
             item.over = True
             raise
@@ -143,7 +146,7 @@ class Locks:
 _keepers: Final[weakref.WeakValueDictionary[tuple[int, str], Ref[KeeperMessage]]] = weakref.WeakValueDictionary()
 _sharing: Final = ProcessLock()
 _numbers: Final = itertools.count(1)
-# This variable serves only to detect a task that would wait for itself.
+# This variable serves only to detect a task that would wait for itself, and an actor's wait under a lock.
 taken_here: Final[ContextVar[tuple[TaskLock, ...]]] = ContextVar("coterie_locks", default=())
 _items: Final[weakref.WeakSet[TaskLock]] = weakref.WeakSet()
 

@@ -23,7 +23,7 @@ from coterie.actors.runtime.arguments import plain
 from coterie.actors.runtime.durations import seconds
 from coterie.actors.tracing import TRACING
 from coterie.sdk.calls import notes, wrappers
-from coterie.sdk.calls.actor_call import warn_of_bypass
+from coterie.sdk.calls.actor_call import refuse_bypass
 from coterie.sdk.calls.core import TaskOptions
 from coterie.sdk.calls.hooks import INTEGRATIONS, Arguments, FailureCodec, Hooks, check_hook, fits, replaces
 from coterie.sdk.calls.run import CURRENT, Run
@@ -260,7 +260,7 @@ class Task(Generic[P, R, T]):
             NoQuorum, Overloaded, DiskFull: The task was not enqueued.
             Indeterminate: The task may or may not run. With `using(id=…)`, you can safely enqueue it again.
         """
-        warn_of_bypass("a task's own enqueue", "self.node.enqueue(task, …)")
+        self._refuse_bypass()
         with self._command(args, kwargs) as command:
             if (eager := self._eager()) is not None:
                 eager.run(self, command)
@@ -274,7 +274,7 @@ class Task(Generic[P, R, T]):
 
     async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> TaskResult[T]:
         """Let the cluster run the function, from asyncio. See `enqueue`."""
-        warn_of_bypass("a task's own enqueue", "self.node.enqueue(task, …)")
+        self._refuse_bypass()
         with self._command(args, kwargs) as command:
             if (eager := self._eager()) is not None:
                 await eager.arun(self, command)
@@ -285,6 +285,10 @@ class Task(Generic[P, R, T]):
             if outcome == duplicates.UNCHANGED:
                 await deferred.arun(self._reporting_duplicate(command))
             return self._enqueued(command, outcome)
+
+    def _refuse_bypass(self) -> None:
+        if not self._using.id:
+            refuse_bypass("a task's own enqueue", "self.node.enqueue(task, …)")
 
     def _reporting_duplicate(self, command: Enqueue) -> deferred.Steps:
         name = command.label or self.name

@@ -210,19 +210,21 @@ def test_tells_that_can_never_succeed_become_dead_letters(cluster, host):
 
     def send(actor, message):
         actor.node.actor_named("late").tell(message)
-        actor.node.tell(Publish("coterie.state", 1))
-        actor.node.tell(Publish("large", bytes(2 << 20)))
-        actor.node.tell(Publish("object", object()))
+        actor.node.actor_named("large").tell(bytes(2 << 20))
+        actor.node.actor_named("object").tell(object())
+        for publish in Publish("coterie.state", 1), Publish("large", bytes(2 << 20)), Publish("object", object()):
+            with pytest.raises((InvalidRequest, PayloadTooLarge)):
+                actor.node.tell(publish)
 
     host("mourner", Mourner, topics="dead-letters")
     host("careless", received=send)
     assert cluster.actor_named("careless").ask(Order(1)) == ["Order 1"]
     (letter,) = letters(cluster, "coterie.actor/late")
-    assert notes(cluster, "mourner") == ["coterie.actor/late", "coterie.state", "large", "object"]
+    assert notes(cluster, "mourner") == ["coterie.actor/large", "coterie.actor/late", "coterie.actor/object"]
     with pytest.raises(InvalidRequest, match="nobody has registered"):
         cluster.requeue(letter.letter)
     with pytest.raises(InvalidRequest, match="only a part"):
-        cluster.requeue(letters(cluster, "large")[0].letter)
+        cluster.requeue(letters(cluster, "coterie.actor/large")[0].letter)
     host("late")
     cluster.requeue(letter.letter)
     assert notes(cluster, "late") == ["Order 1"]

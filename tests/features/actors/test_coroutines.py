@@ -52,14 +52,14 @@ class Sender(AsyncClusterActor[int]):
     async def send(self, text: str, fails: bool) -> None:
         await asyncio.create_task(self._later(f"{text} from a task"))
         await asyncio.to_thread(self._note, f"{text} from a thread")
-        self.go = asyncio.Event()
-        self.child = asyncio.create_task(self._later(f"{text} afterwards", self.go.wait()))
+        self._go = asyncio.Event()
+        self._child = asyncio.create_task(self._later(f"{text} afterwards", self._go.wait()))
         if fails:
             raise ValueError(text)
 
     async def let_child_end(self) -> None:
-        self.go.set()
-        await self.child
+        self._go.set()
+        await self._child
         raise ValueError("its child's tell is none of this call's")
 
     async def hang(self, swallows: bool) -> None:
@@ -213,20 +213,20 @@ def test_a_task_that_outlives_its_failed_call_cannot_change_the_state(how):
                 self.state["ann"] = 10
 
         async def _credit_later(self):
-            await self.go.wait()
+            await self._go.wait()
             await asyncio.to_thread(self._credit) if how == "thread" else self._credit()
 
         async def _debit(self):
             raise ConnectionError
 
         async def transfer(self) -> None:
-            self.go = asyncio.Event()
-            self.credit = asyncio.create_task(self._credit_later())
-            await asyncio.gather(self.credit, self._debit())
+            self._go = asyncio.Event()
+            self._crediting = asyncio.create_task(self._credit_later())
+            await asyncio.gather(self._crediting, self._debit())
 
         async def audit(self) -> str:
-            self.go.set()
-            return repr(await asyncio.gather(self.credit, return_exceptions=True))
+            self._go.set()
+            return repr(await asyncio.gather(self._crediting, return_exceptions=True))
 
     with LocalActor(Bank) as bank:
         with pytest.raises(ConnectionError):

@@ -139,11 +139,11 @@ def test_each_key_stops_although_on_stop_raises_the_error_of_an_abandoned_ask(cl
                 asking.put(self.key)
                 self.node.actor_named("absent", Cart).ask(Cart.count)
             except BaseException as error:  # noqa: BLE001 - as the future of a thread would keep it
-                self.error = error
+                self._error = error
 
         def on_stop(self):
             stopped.append(self.key)
-            raise self.error
+            raise self._error
 
     asking, stopped = queue.Queue(), []
     run(Cart, "absent").stop()

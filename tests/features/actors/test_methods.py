@@ -178,10 +178,22 @@ def test_a_task_commits_with_its_message(config, cluster, caplog):
                 raise ValueError(f"attempt {self.record.attempt}")
             return task.id
 
-        def bypass(self) -> None:
-            charge.enqueue(0)
-            app.actor_named("orders", Orders).tell(Orders.place, 0)
-            app.ref.tell(Publish("orders", 0))
+        def bypass(self, index: int, task_id: str | None = None) -> None:
+            sends(task_id)[index][1]()
+
+        def in_step(self, index: int) -> None:
+            self.node.step("send", lambda: sends(None)[index][1]() and None)
+
+        def request(self) -> None:
+            self.node.ask(Publish("orders", 0))
+
+    def sends(given_id):
+        return [
+            ("enqueue", lambda: charge.using(id=given_id).enqueue(0)),
+            ("actor_named", lambda: app.actor_named("orders", Orders).using(message_id=given_id).tell(Orders.place, 0)),
+            ("tell", lambda: app.ref.tell(Publish("orders", 0, message_id=given_id))),
+            ("tell", lambda: app.publish("orders", 0, message_id=given_id)),
+        ]
 
     with app:
         orders = app.actor_named("orders", Orders)
@@ -189,9 +201,12 @@ def test_a_task_commits_with_its_message(config, cluster, caplog):
         assert charge.get_result(orders.ask(Orders.place, 2)).result(TIMEOUT) == 2
         assert (charged.get(), charged.empty()) == (2, True)
         assert letters(cluster, "orders")[0].reason == "ValueError: attempt 3"
-        for _ in range(2):
-            orders.ask(Orders.bypass)
-    assert [caplog.text.count(f"; use self.node.{remedy}") for remedy in ("enqueue", "actor_named", "tell")] == [1, 1, 1]
+        for index, (remedy, _) in enumerate(sends(None)):
+            with pytest.raises(HandlerFailed, match=f"InvalidRequest: .*Orders uses .*; use self.node.{remedy}"):
+                orders.ask(Orders.bypass, index)
+            orders.ask(Orders.bypass, index, f"send {index}")
+            orders.ask(Orders.in_step, index)
+        orders.ask(Orders.request)
 
 
 def test_a_task_that_the_cluster_refuses_becomes_a_dead_letter(config, cluster):

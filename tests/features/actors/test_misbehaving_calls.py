@@ -46,12 +46,12 @@ class Sleeper(ClusterActor[int]):
     def __init__(self, gate=None):
         super().__init__()
         self.gate = gate
-        self.has_hung = False
+        self._has_hung = False
 
     def hang(self) -> int:
         self.state += 1
         if self.gate is not None and not self.gate.entered.is_set():
-            self.has_hung = True
+            self._has_hung = True
             self.state += 100
             self.gate.entered.set()
             self.gate.open.wait(3 * TIMEOUT)
@@ -61,7 +61,7 @@ class Sleeper(ClusterActor[int]):
         return self.gate is not None
 
     def on_stop(self):
-        if self.has_hung:
+        if self._has_hung:
             self.gate.stopped.set()
 
 

@@ -528,3 +528,23 @@ def test_stops_that_cut_a_step_off_count_as_no_crashes(scene, key, is_async):
     finally:
         may_end.set()
     assert [eventually(lambda each=each: each.state().results) for each in addresses] == [["done"]] * len(addresses)
+
+
+def test_no_wait_begins_under_a_lock_of_the_method(cluster, run):
+    def locked() -> int:
+        with cluster.lock("till"):
+            return 1
+
+    class Till(ClusterActor[None]):
+        def careless(self) -> None:
+            with cluster.lock("till"):
+                self.node.step("count", int)
+
+        def careful(self) -> int:
+            return locked() + self.node.step("count", locked) + self.node.step("recount", locked)
+
+    run(Till, "till", each="key")
+    till = cluster.actor_named("till", Till, key="a")
+    with pytest.raises(HandlerFailed, match="the step 'count' under the lock 'till'"):
+        till.ask(Till.careless)
+    assert till.ask(Till.careful) == 3

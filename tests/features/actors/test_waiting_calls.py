@@ -405,14 +405,3 @@ def test_a_class_without_strict_waits_like_any_other(world):
     world.wait_until_left()
     world.address().signal("approval", True)
     assert (reply.get(), world.done) == ("True", ["hold", "capture"])
-
-
-def test_a_wait_for_after_a_tell_warns(world, caplog):
-    async def story(call):
-        call.node.actor_named("manager").tell("please approve")
-        return await call.wait_for("approval")
-
-    world.start(story)
-    world.send()
-    world.wait_until_left()
-    assert f"{world.cls.__qualname__} waits for a signal after a tell or a task" in caplog.text

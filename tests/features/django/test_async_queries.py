@@ -49,13 +49,13 @@ class Reader(AsyncClusterActor[None]):
 
     async def leave_task(self) -> None:
         async def later():
-            await self.go.wait()
+            await self._go.wait()
             return await sync_to_async(int)(7)
-        self.go, self.task = asyncio.Event(), asyncio.create_task(later())
+        self._go, self._task = asyncio.Event(), asyncio.create_task(later())
 
     async def join_task(self) -> int:
-        self.go.set()
-        return await self.task
+        self._go.set()
+        return await self._task
 
 @cluster.task(concurrency=8)
 async def block(left: int) -> int:

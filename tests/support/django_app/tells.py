@@ -6,7 +6,7 @@ from asgiref.sync import async_to_sync, sync_to_async
 from django.db import transaction
 from django.test import TestCase, TransactionTestCase
 
-from coterie import AsyncActorAddress, AsyncClusterActor, ClusterActor, Indeterminate, InvalidRequest
+from coterie import AsyncActorAddress, AsyncClusterActor, ClusterActor, HandlerFailed, Indeterminate, InvalidRequest
 from coterie.django import cluster
 from coterie.sdk.calls import actor_call
 from coterie.testing import LocalActor
@@ -45,8 +45,10 @@ class AsyncInvoices(AsyncClusterActor[None]):
     async def entered(self) -> None:
         block = transaction.atomic()
         await sync_to_async(block.__enter__)()
-        await self.node.step("write", int)
-        await sync_to_async(block.__exit__)(None, None, None)
+        try:
+            await self.node.step("write", int)
+        finally:
+            await sync_to_async(block.__exit__)(None, None, None)
 
     async def nested(self) -> None:
         async def write() -> None:
@@ -129,34 +131,29 @@ class Tells(WithNotes, TransactionTestCase):
         assert "a tell of 'add()' with the id 'note-7' to" in line and "may be lost" in line and "may still arrive" in line
         assert "Send it again" not in line and "private" not in line
 
-    def test_calls_that_do_not_choose_warn_once(self):
+    def test_a_tell_that_does_not_choose_raises_and_an_ask_warns(self):
         with self.settings(COTERIE={"ON_COMMIT": True}), rolled_back():
-            self.plain.tell(Notes.add, ["at once"])
+            with self.assertRaisesRegex(InvalidRequest, "on_commit=True"):
+                self.plain.tell(Notes.add, ["refused"])
+            self.plain.using(on_commit=False).tell(Notes.add, ["at once"])
             assert self.plain.ask(Notes.read) == ["at once"]
         self.warning.assert_called_once()
 
-    def test_a_step_inside_atomic_warns_once(self):
+    def test_a_step_inside_atomic_is_refused(self):
         for cls, method in (Invoices, Invoices.inside), (AsyncInvoices, AsyncInvoices.entered), (AsyncInvoices, AsyncInvoices.nested):
-            actor_call.warn_once.cache_clear()
-            self.warning.reset_mock()
             cluster.register(cls, name=method.__name__, each="key")
             address = cluster.actor_named(method.__name__, cls, key=1).using(timeout=60)
             address.ask(cls.outside)
-            self.warning.assert_not_called()
-            address.ask(method)
-            address.ask(method)
-            self.warning.assert_called_once()
-            assert f"{cls.__name__} runs a step inside an atomic block" in self.warning.call_args.args[1]
+            with self.assertRaisesRegex(HandlerFailed, "the step '(first|write)' inside an atomic block"):
+                address.ask(method)
 
 
 class InTestCase(WithNotes, TestCase):
     def test_its_transaction_is_no_risk_for_a_step(self):
-        actor_call.warn_once.cache_clear()
         with LocalActor(Invoices) as invoices:
             invoices.ask(Invoices.outside)
-            self.warning.assert_not_called()
-            invoices.ask(Invoices.inside)
-        self.warning.assert_called_once()
+            with self.assertRaisesRegex(InvalidRequest, "inside an atomic block"):
+                invoices.ask(Invoices.inside)
 
     def test_its_transaction_causes_no_warning(self):
         with self.captureOnCommitCallbacks(execute=True):

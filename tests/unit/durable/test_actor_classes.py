@@ -190,8 +190,12 @@ def test_an_annotation_may_name_a_class_that_only_type_checkers_know():
 
 
 def test_a_validator_in_a_mixin_of_a_state_does_not_warn(caplog):
+    @dataclass
+    class Tags:
+        first: str = ""
+
     class Mixin:
-        tags = []  # noqa: RUF012
+        tags = Tags()
 
         @pydantic.model_validator(mode="after")
         def verify(self):
@@ -218,8 +222,12 @@ def test_a_plain_step_that_needs_the_event_loop_is_advised_to_be_async(function)
 
 def test_a_mutable_class_attribute_of_a_state_warns_once(caplog):
     @dataclass
+    class Bids:
+        highest: int = 0
+
+    @dataclass
     class Lot:
-        bids = []  # noqa: RUF012
+        bids = Bids()
         steps: ClassVar[list[int]] = [1, 5]
         currency = "EUR"
         tags: list[str] = field(default_factory=list)
@@ -260,13 +268,13 @@ def test_a_change_from_a_task_that_outlives_its_call_warns_once(use, caplog):
 def test_a_late_change_warns_during_another_call_whose_own_changes_do_not(added, caplog):
     class Job(AsyncClusterActor[list[int]]):
         def begin(self):
-            self.task = asyncio.create_task(self._later())
+            self._task = asyncio.create_task(self._later())
 
         async def _later(self):
             self.state.extend(added)
 
         async def work(self):
-            while not self.task.done():
+            while not self._task.done():
                 self.state.append(0)
                 await asyncio.sleep(0)
                 self.state.append(0)

@@ -125,10 +125,11 @@ def test_an_ask_commits_by_itself_but_a_tell_does_not(actors):
     assert list(actors.actor_keys("cart")) == []
 
 
-def test_an_ask_overtakes_only_the_tells_of_its_own_call(actors):
-    assert cart(actors).ask(Cart.tell_then_ask) == 0
+def test_an_ask_overtakes_no_tell(actors):
+    with pytest.raises(HandlerFailed, match=r"InvalidRequest: .* after a tell to the same receiver"):
+        cart(actors).ask(Cart.tell_then_ask)
     cart(actors).ask(Cart.tell_then_continue)
-    assert cart(actors).state() == ["20"]
+    assert cart(actors).state() == ["10"]
 
 
 def test_plain_and_async_actors_ask_each_other_until_a_circle_closes(actors):

@@ -9,7 +9,6 @@ import pytest
 
 from coterie import AsyncClusterActor, ClusterActor, GaveUp, InvalidRequest, Rows, RowsReset, UndecodablePayload
 from coterie.testing import LocalActor, LocalActors
-from coterie.transport import logs
 
 
 @dataclass
@@ -128,7 +127,7 @@ WRITES = {
 
 
 @pytest.mark.parametrize(("dropped", "write"), [(name, write) for name, writes in WRITES.items() for write in writes])
-def test_a_write_after_delete_key_is_dropped_with_a_warning(dropped, write, caplog):
+def test_a_write_after_delete_key_raises(dropped, write):
     class Link(ClusterActor[list[str]]):
         visits = Rows[int, str]()
 
@@ -139,13 +138,10 @@ def test_a_write_after_delete_key_is_dropped_with_a_warning(dropped, write, capl
             self.delete_key()
             write(self)
 
-    Link.__qualname__ = f"Link{id(write)}"  # A class gets each warning only once.
     with LocalActor(Link, key="ada") as link:
-        link.ask(Link.expire)
-        assert link.deleted
-    logs.backlog.drain(60)
-    warned = [text for text in caplog.messages if "delete_key" in text]
-    assert [text.partition(" after ")[0] for text in warned] == ([f"{Link.__qualname__} changes {dropped}"] if dropped else [])
+        with pytest.raises(InvalidRequest, match=f"Link changes {dropped} after delete_key") if dropped else contextlib.nullcontext():
+            link.ask(Link.expire)
+        assert link.deleted == (not dropped)
 
 
 class Queue(ClusterActor[None]):

@@ -5,7 +5,8 @@ A deploy could change such a value in all stored states at once.
 
 from __future__ import annotations
 
-from collections.abc import MutableMapping, MutableSequence, MutableSet
+import re
+from collections.abc import Iterator, MutableMapping, MutableSequence, MutableSet
 from functools import lru_cache
 from typing import Any, Final
 
@@ -17,31 +18,40 @@ from coterie.transport.logs import Log
 _log: Final = Log("coterie.payloads")
 # Attributes with these prefixes belong to Python or to libraries.
 _OF_LIBRARIES: Final = ("__", "_field_defaults", "_sa_", "model_config", "model_fields", "model_computed_fields")
+_CONSTANT: Final = re.compile(r"\b(ClassVar|Final)\b")
 
 
 def omits_defaults(cls: Any) -> bool:
     return is_struct(cls) and bool(cls.__struct_config__.omit_defaults)
 
 
-def warn_of_shared_attributes(shape: Shape) -> None:
-    """Warn once of each mutable class attribute in a state that is no field."""
+def classes_in(shape: Shape) -> Iterator[type]:
+    """Yield the classes with fields that a value may have."""
     for part in shape.walk():
         if has_fields(part.cls):
-            for cls in (part.cls, *subclasses(part.cls)):
-                _check_attributes(cls)
+            yield from (part.cls, *subclasses(part.cls))
 
 
-def _check_attributes(cls: type) -> None:
-    intended = set(keys_of(cls))
+def warn_of_shared_attributes(shape: Shape) -> None:
+    """Warn once of each mutable class attribute in a state that is no field."""
+    for cls in classes_in(shape):
+        for base, name in shared_attributes(cls):
+            _warn_once(base, name)
+
+
+def shared_attributes(cls: type) -> Iterator[tuple[type, str]]:
+    """Yield the mutable class attributes that are no fields or constants, with their owners."""
+    skipped = set(keys_of(cls) if has_fields(cls) else ())
     for base in cls.__mro__:
-        intended.update(name for name, hint in written_annotations(base).items() if "ClassVar" in str(hint))
+        skipped.update(name for name, hint in written_annotations(base).items() if _CONSTANT.search(str(hint)))
     for base in cls.__mro__:
         for name, value in list(vars(base).items()):
-            if name not in intended and not name.startswith(_OF_LIBRARIES) and _is_mutable(type(value)):
-                _warn_once(base, name)
+            if not (name in skipped or name.isupper() or name.startswith(_OF_LIBRARIES)) and is_mutable(type(value)):
+                yield base, name
+            skipped.add(name)  # It hides the attributes of later bases.
 
 
-def _is_mutable(cls: Any) -> bool:
+def is_mutable(cls: Any) -> bool:
     if hasattr(cls, "__get__"):  # A descriptor is behaviour and not data, even if it is a dataclass, as pydantic's validators are.
         return False
     return issubclass(cls, (MutableSequence, MutableMapping, MutableSet)) or (has_fields(cls) and cls.__hash__ is None)
