@@ -60,9 +60,9 @@ class Exchange:
 class Draft:
     """The answer so far. Each draft replaces the one before it, so a lost one does no harm."""
 
-    token: int  # higher after a takeover
     message_id: str  # for the stop button
     exchange: Exchange
+    token: int = 0  # higher after a takeover
 
 
 @cluster.actor(name="chat", each="key", timeout="10m", grace="30s", history="7d")
@@ -82,7 +82,7 @@ class Conversation(AsyncClusterActor[int]):
         is_refused = False
         first = self.state
         try:
-            exchange.answer = await self._run(Draft(self.token, message_id, exchange), messages)
+            exchange.answer = await self._run(Draft(message_id, exchange), messages)
         except CallCancelled:
             failure = "Stopped."
         except GaveUp:
@@ -178,4 +178,5 @@ class Conversation(AsyncClusterActor[int]):
 
     def _show(self, draft: Draft, answer: str) -> None:
         exchange = replace(draft.exchange, answer=answer[:LONGEST])
-        self.node.broadcast(f"chat.{self.key}", replace(draft, exchange=exchange), on_commit=False)
+        # The token differs in each attempt, so it must not be an input of the step.
+        self.node.broadcast(f"chat.{self.key}", replace(draft, exchange=exchange, token=self.token), on_commit=False)

@@ -57,6 +57,11 @@ class CallBranches:
         self._remaining: float | None = None  # The seconds that are left of the class's timeout, while that is suspended.
         _Factory.install(self._loop)
 
+    @property
+    def has_tasks(self) -> bool:
+        """Whether a further task of the call has yet to end."""
+        return bool(self._added) and any(not task.done() for task in self._tasks)
+
     def add(self, task: asyncio.Task[Any]) -> None:
         self._added += task not in self._tasks
         self._tasks[task] = None

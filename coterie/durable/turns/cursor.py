@@ -231,6 +231,15 @@ class Cursor:
             + (_ADOPTED if self.is_adopted and self._may_undo_step(instead) else "")
         )
 
+    def depart_at_steps(self, steps: Sequence[bytes], problem: str) -> PathChanged:
+        """Return the error for an attempt that has given some steps other inputs."""
+        events = _shown(self.path.events[place] for place in sorted(self._beginnings[each] for each in steps))
+        self.departure = Departure(self.path.departure.number + 1, events, events)
+        return PathChanged(
+            f"this attempt has begun no further step, because {problem}. If the new inputs are right, see "
+            f"`coterie actors paths {as_argument(self._actor)}` and accept them"
+        )
+
     def _may_undo_step(self, instead: Sequence[PathEvent]) -> bool:
         """Return whether the missed work may be the undo of a failed or stopped step."""
         has_stopped = (event := self.next) is not None and event.label == PACED and event.kind is EventKind.ENDED

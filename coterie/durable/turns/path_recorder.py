@@ -64,6 +64,12 @@ class Recorder:
     def note_end(self, wait: bytes, mark: Mark | None = None, refusal: bytes = b"", lasted: float = 0.0) -> None:
         self.note(PathEvent(EventKind.ENDED, wait, lasted=lasted), mark, refusal)
 
+    def store_inputs(self, step: bytes, digests: bytes) -> None:
+        """Store the digests of a step's inputs with its beginning."""
+        batch = self._batch()
+        batch.notes().inputs[step] = digests
+        batch.size += len(digests)
+
     def keep_refusal(self, ask: bytes) -> None:
         """Let each retry meet a callee's deliberate error, even if no work follows it."""
         self._batch().notes().refusals.append(Got(self._topic, self._seq, [ask], False))

@@ -49,6 +49,7 @@ class Tracked:
         self.began_at = 0.0  # When this attempt has asked for the wait.
         self.lasted = 0.0  # The seconds from then until the phase RELEASED, if the method is a coroutine.
         self.was_paced = False  # Whether the wait has entered the phase PACED, which happens at most once.
+        self.digests = b""  # The digests of a step's inputs, unless the journal has them.
         self.failures = 0  # The unexpected errors in all attempts.
         self.last_error = ""
         self.error: BaseException | None = None  # The latest unexpected error in this attempt.

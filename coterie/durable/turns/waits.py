@@ -14,7 +14,7 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from coterie.actors.errors import DeadlineExceeded, InvalidRequest
+from coterie.actors.errors import DeadlineExceeded, InvalidRequest, PathChanged
 from coterie.durable.encoding.failures import is_refusal, is_unstorable, overtime
 from coterie.durable.turns.asks import (
     RUN,
@@ -31,6 +31,7 @@ from coterie.durable.turns.asks import (
     Settled,
     SignalUsed,
     StepFailed,
+    StepStart,
     Uncancelled,
     Wait,
     WaitEvent,
@@ -38,6 +39,7 @@ from coterie.durable.turns.asks import (
     beginning_of,
 )
 from coterie.durable.turns.cursor import Cursor
+from coterie.durable.turns.input_check import InputCheck
 from coterie.durable.turns.surroundings import Surroundings
 from coterie.durable.turns.tracked_wait import Tracked, TrackedPhase
 from coterie.durable.turns.wait_errors import causes_of, describe_wait, listed
@@ -49,6 +51,7 @@ from coterie.state.durable.journal_values import (
     EventKind,
     MarkKind,
     PathEvent,
+    PathNote,
 )
 from coterie.state.durable.messages import Identity, Output, size_of
 from coterie.state.durable.paths import failure_id
@@ -66,6 +69,7 @@ class Waits(RetriedWaits):
 
     Attributes:
         unstorable: The error of a step that has run, but whose result can't be stored.
+        must_replay: Whether the attempt ends only so that the next one follows at once. Its `failure` then counts as none.
         since: When the call last began to wait.
         released_at: When it last got an outcome.
     """
@@ -75,6 +79,7 @@ class Waits(RetriedWaits):
     ) -> None:
         super().__init__(turn, around, message, cursor, began, blocks)
         self._names = WaitNames(call, cursor)
+        self._inputs = InputCheck(turn.key, message, cursor)
 
         # This heap has the waits whose outcomes have arrived between two attempts, in the order of their arrival.
         self._arrived: list[tuple[int, int, Tracked]] = []
@@ -91,6 +96,7 @@ class Waits(RetriedWaits):
         self._has_departure = bool(cursor.path.departure.expected)  # Whether operators still see an earlier attempt's departure.
 
         self.unstorable: BaseException | None = None
+        self.must_replay = False
         self.since = self.released_at = math.inf
 
     # -- for the turn -----------------------------------------------------------------------------------------------------------
@@ -162,6 +168,8 @@ class Waits(RetriedWaits):
         if isinstance(start, Asked):
             self._open_asks[start.entry_id] += 1
             self._is_noted &= start.timeout is None
+        if isinstance(start, StepStart) and start.inputs:
+            wait.digests = self._inputs.take(wait.id, start.name, start.inputs)
         if self._cursor.knows(wait.id):
             self._replay(wait)
         elif start.mistake:
@@ -249,6 +257,8 @@ class Waits(RetriedWaits):
 
     def _advance(self) -> None:
         self._note_woken()
+        if self._inputs.is_due and not self._cursor.owes_waits and not self._is_ending:
+            self._judge_inputs()
         if self._cursor.is_done and not self._is_ending:
             self._begin_held()
             self._land_cancel()
@@ -264,6 +274,19 @@ class Waits(RetriedWaits):
             if self._abort is not None:
                 self._abort()
                 self._abort = None
+
+    def _judge_inputs(self) -> None:
+        verdict = self._inputs.judge()
+        if verdict.changes is not None:
+            self._turn.batch().notes().paths.append(PathNote(self._message.topic, self._message.seq, changes=verdict.changes))
+        if verdict.problem:
+            self.fail(self._cursor.depart_at_steps(verdict.steps, verdict.problem))
+        elif verdict.must_replay:
+            self._end_for_replay()
+
+    def _end_for_replay(self) -> None:
+        self.must_replay = True
+        self.fail(PathChanged("the call runs again at once, to check the inputs of its steps"))
 
     def _begin_held(self) -> None:
         if self._has_departure:
@@ -290,6 +313,8 @@ class Waits(RetriedWaits):
                 began.setdefault(wait.id, began.get(wait.start.wanted.dropped, self._now()))
             if (seconds := wait.start.give_up_after) is not None and wait not in self._limited:
                 self._limit(wait, seconds)
+            if wait.digests:
+                self._recorder.store_inputs(wait.id, wait.digests)
             self._try(wait)
 
     def _release_next(self) -> None:

@@ -24,6 +24,7 @@ class Entry(msgspec.Struct, array_like=True):
 
     A mark has its `MarkKind` as `meaning`, and the id of its ask or step as `digest`. Otherwise it is stored like a step.
     From format 14 on, a node wait has its `EventKind` as `meaning`, and its due time as `digest`.
+    From format 15 on, a step has the digests of its inputs as `digest`.
     `begun`, `arrived` and `got` are values of `Journal.count`, or else 0.
     """
 

@@ -16,6 +16,7 @@ from coterie.state.durable.messages import Id, Message, Name, Number, Output, Pl
 MAX_ASKS: Final = 20_000  # One message can make at most this many asks and steps.
 UNDO_WAITS: Final = 100  # A strict message that has reached that limit may begin so many further waits, to undo its work.
 MAX_SHOWN_EVENTS: Final = 200  # The most events on each side of a `Departure`, and so the most that an operator waives at once.
+MAX_CHANGES: Final = 256  # A message follows the changes of at most this many names of inputs.
 KEPT_BYTES: Final = 1024  # A history keeps this many bytes from the start of each value.
 KEPT_TEXT: Final = 500  # A history keeps this many characters of each error.
 # A history record lists at most this many steps, asks and tells. Of a longer list, it keeps the first 50 and the last 50.
@@ -164,6 +165,13 @@ class Departure(msgspec.Struct, array_like=True):
     instead: Annotated[list[PathEvent], Meta(max_length=MAX_SHOWN_EVENTS)] = []
 
 
+class InputChanges(msgspec.Struct, array_like=True, frozen=True):
+    """The inputs of a message's steps that differ from their stored digests."""
+
+    digests: Annotated[dict[Text, Ticket], Meta(max_length=MAX_CHANGES)] = {}  # Each name has one digest of its values in all those steps.
+    is_confirmed: bool = True  # Whether two replays in a row have had these values.
+
+
 class PathNote(msgspec.Struct, array_like=True):
     """What one commit adds to the path of a strict message."""
 
@@ -175,6 +183,7 @@ class PathNote(msgspec.Struct, array_like=True):
     # A call that leaves its process lists its paused waits and its asks with a timeout here, each with the seconds until that timeout, if
     # any. The list replaces the earlier one.
     left: dict[Id, Timeout | None] | None = None
+    changes: InputChanges | None = None  # From format 15 on, this replaces the earlier value.
 
 
 class StoredPath(msgspec.Struct, array_like=True):
@@ -188,6 +197,7 @@ class StoredPath(msgspec.Struct, array_like=True):
     is_too_late: bool  # Whether the cluster answers a further `cancel` with "too_late".
     left: dict[bytes, float | None] = {}  # The latest `PathNote.left`, with the seconds that remain by now.
     outcomes: dict[bytes, Output] = {}  # The small outcomes by the ids of their entries, which saves a read for each.
+    changes: InputChanges = InputChanges()
 
 
 class Notes(msgspec.Struct, array_like=True):
@@ -219,6 +229,8 @@ class Notes(msgspec.Struct, array_like=True):
     adopted: list[tuple[Text, Number]] = []
     # From format 15 on, this lists the asks whose deliberate errors the method has got. Only a requeue runs their callees again.
     refusals: list[Got] = []
+    # From format 15 on, this maps the id of a step in `steps` to the digests of its inputs, which only processes read.
+    inputs: dict[Id, Annotated[bytes, Meta(max_length=1 << 15)]] = {}
 
 
 class Recorded(NamedTuple):

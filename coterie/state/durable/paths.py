@@ -2,7 +2,8 @@
 
 The path is one sequence of events: a wait began, or the method got its outcome. The process orders the events, and these rules only record
 them. Each commit that begins work adds one entry of the kind PATH, whose `digest` has the events. Further entries of that kind count the
-failures of a wait, describe the latest departure from the path, or keep the timeouts of a call that has left its process.
+failures of a wait, describe the latest departure from the path, keep the timeouts of a call that has left its process, or say which
+inputs of its steps have changed.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from coterie.state.durable.journal_values import (
     NODE_WAITS,
     Departure,
     EventKind,
+    InputChanges,
     MarkKind,
     PathEvent,
     PathNote,
@@ -34,11 +36,13 @@ UNANSWERED: Final = "unanswered"  # The end of an adopted ask has this label if 
 PACED: Final = "paced"  # The end of an adopted step has this label, since each replay lets that step last as long as it did.
 DEPARTURE_ID: Final = text_key("departure")
 BEGINNINGS: Final = (EventKind.STEP, EventKind.ASK, EventKind.PATCH, *NODE_WAITS)
-# These are the labels of the four sorts of entries.
+# These are the labels of the five sorts of entries.
 _EVENTS: Final = "events"
 _TRIES: Final = "tries"
 _DEPARTURE: Final = "departure"
 _LEFT: Final = "left"
+_CHANGES: Final = "changes"
+_decode_changes: Final = msgspec.msgpack.Decoder(InputChanges).decode
 _decode_left: Final = msgspec.msgpack.Decoder(dict[bytes, float | None]).decode
 _decode_events: Final = msgspec.msgpack.Decoder(list[PathEvent]).decode
 _decode_tries: Final = msgspec.msgpack.Decoder(Tries).decode
@@ -96,6 +100,8 @@ def store_note(entries: Table[Entry], row: bytes, note: PathNote, count: int, no
         put(DEPARTURE_ID, _DEPARTURE, note.departure)
     if note.left is not None:
         put(text_key(_LEFT), _LEFT, note.left)
+    if note.changes is not None:
+        put(text_key(_CHANGES), _CHANGES, note.changes)
 
 
 def store_adopted(entries: Table[Entry], row: bytes, events: list[PathEvent], count: int, now: float) -> None:
@@ -124,6 +130,8 @@ def read_path(entries: Iterable[Entry], now: float, is_cancelled: bool, is_too_l
         elif entry.label == _LEFT:
             passed = max(0.0, now - entry.since)
             path.left = {wait: None if seconds is None else seconds - passed for wait, seconds in _decode_left(entry.digest).items()}
+        elif entry.label == _CHANGES:
+            path.changes = _decode_changes(entry.digest)
         elif entry.label == _TRIES:
             tries = _decode_tries(entry.digest)
             path.tries[tries.wait] = tries

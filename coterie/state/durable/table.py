@@ -523,7 +523,7 @@ class ActorTable(dict[str, ActorRecord]):
         for ask_id in effects.withdrawn:
             self.asks.withdraw(caller, ask_id)
         notes = effects.notes or Notes()
-        self.journals.begin_steps(caller, notes.steps)
+        self.journals.begin_steps(caller, notes.steps, notes.inputs)
         self.waits.take_paths(caller, notes.paths)
         for ask in effects.asks:
             recorded = (
