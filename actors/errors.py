@@ -251,10 +251,10 @@ class StateFull(HandlerFailed):
 
 
 class Retry(CoterieError):
-    """Raise this in a task to run it again later, without using a retry.
+    """Raise this in a task or a step to run it again later, without using a retry.
 
     Attributes:
-        after: The time until the next attempt, in seconds or as text such as "5m". None: the task's `backoff`.
+        after: The time until the next attempt, in seconds or as text such as "5m". None: the `backoff` of the task or the actor.
     """
 
     def __init__(self, *args: object, after: str | float | timedelta | None = None) -> None:

@@ -126,7 +126,8 @@ class Pacer:
         return wait.phase is TrackedPhase.PAUSED or self._has_stuck_callee(wait)
 
     def _is_resting(self, wait: Tracked) -> bool:
-        return wait.phase is TrackedPhase.WAITING or (wait.phase is TrackedPhase.ASKING and wait in self.resting_asks)
+        is_timed = wait.phase in (TrackedPhase.WAITING, TrackedPhase.POSTPONED)
+        return is_timed or (wait.phase is TrackedPhase.ASKING and wait in self.resting_asks)
 
     def _leave_unless_working(self, pause: float) -> None:
         self._idle += max(pause, 0.001)

@@ -47,6 +47,7 @@ class Cursor:
         is_adopted: Whether the message has begun under the rules of an earlier version, so that the node has derived its path.
         began: When each wait without an end has first begun, on the clock of `now`.
         left: The waits during which an earlier attempt has left its process, each with the end of its timeout on that clock.
+            A step that has raised `Retry` is there with the time of its next try.
         unanswered: The adopted asks that the method must cancel again, or whose timeouts must expire again.
         has_branches: Whether an earlier attempt had two waits at once.
         is_paced: Whether this attempt lets the stored waits last as long as they did. A quick replay shifts the method's timers against its

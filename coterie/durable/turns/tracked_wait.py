@@ -14,7 +14,7 @@ from coterie.state.durable.messages import Output
 
 
 class TrackedPhase(IntEnum):  # Phases are keys of dicts, and an `Enum` computes its hash in Python.
-    """Where an ask or a step stands. A failed try leads back from PAUSED."""
+    """Where an ask or a step stands. A failed try leads back from PAUSED or POSTPONED."""
 
     HELD = auto()  # The wait has no outcome, and runs once the method has asked for the whole path.
     PARKED = auto()  # An earlier attempt has stopped the wait. It never runs, and the method must stop it again.
@@ -24,6 +24,7 @@ class TrackedPhase(IntEnum):  # Phases are keys of dicts, and an `Enum` computes
     ASKING = auto()  # An ask is on its way to its callee, or the callee handles it.
     WAITING = auto()  # A node wait is on its way to the cluster, or is open there.
     PAUSED = auto()  # A try has failed unexpectedly, and the next one follows after a pause.
+    POSTPONED = auto()  # A step has raised `Retry`. The next try follows at the time that it has named, and nothing has failed.
     READY = auto()  # The wait has its outcome, but the method must first get other ones.
     PACED = auto()  # The stored outcome is next, but the wait has not yet lasted as long as it did. See `Cursor.is_paced`.
     RELEASED = auto()  # The outcome is on its way to the method. At most one wait is in this phase.
@@ -52,12 +53,13 @@ class Tracked:
         self.digests = b""  # The digests of a step's inputs, unless the journal has them.
         self.failures = 0  # The unexpected errors in all attempts.
         self.last_error = ""
-        self.error: BaseException | None = None  # The latest unexpected error in this attempt.
+        self.error: BaseException | None = None  # The latest unexpected error or `Retry` in this attempt.
         # This function interrupts the coroutine of a running step.
         self.interrupt: Callable[[], object] | None = None
         # The kind says why the wait is being interrupted, or which stored failure it ends with.
         self.interruption: MarkKind | None = None
         self.retry_at = math.inf  # It is valid in the phase PAUSED.
+        self.postponed_until = -math.inf  # No try begins before this time, which the step's latest `Retry` has named.
         self.give_up_at = math.inf
         # The caller's timer for an ask has expired before the ask was under way. Its time then begins again, and ends at `timeout_at`.
         self.owes_timeout: BaseException | None = None
@@ -77,7 +79,12 @@ class Tracked:
     @property
     def review_at(self) -> float:
         """When a process must act on an open wait, even without an outcome."""
-        return min(self.expires_at, self.give_up_at, self.retry_at if self.phase is TrackedPhase.PAUSED else math.inf)
+        return min(self.stored_end, self.give_up_at, self.retry_at if self.phase is TrackedPhase.PAUSED else math.inf)
+
+    @property
+    def stored_end(self) -> float:
+        """The end of a timeout or a postponement, which must outlast the attempt."""
+        return self.postponed_until if self.phase is TrackedPhase.POSTPONED else self.expires_at
 
     @property
     def next_time(self) -> float:

@@ -45,9 +45,10 @@ class LeavingWaits(WaitTable):
 
     @property
     def only_waits(self) -> bool:
-        """Whether all its open waits are node waits, asks and pauses."""
+        """Whether all its open waits are node waits, asks, pauses and postponed steps."""
         waits = self._in
-        count = len(waits[TrackedPhase.ASKING]) + len(waits[TrackedPhase.WAITING]) + len(waits[TrackedPhase.PAUSED])
+        count = len(waits[TrackedPhase.ASKING]) + len(waits[TrackedPhase.WAITING])
+        count += len(waits[TrackedPhase.PAUSED]) + len(waits[TrackedPhase.POSTPONED])
         return 0 < count == len(self._open) and not (self._running or self._released or self._is_ending) and self._cursor.is_done
 
     def _prepare_waiting(self) -> Got:
@@ -61,7 +62,7 @@ class LeavingWaits(WaitTable):
 
     def _store_left(self) -> None:
         is_paused = () if self.blocks else self._in[TrackedPhase.PAUSED]
-        if left := {each.id: each.expires_at for each in self._open.values() if each.expires_at < math.inf or each in is_paused}:
+        if left := {each.id: each.stored_end for each in self._open.values() if each.stored_end < math.inf or each in is_paused}:
             self._cursor.left = left
             self._store(left=left)
 

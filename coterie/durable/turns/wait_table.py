@@ -37,7 +37,7 @@ from coterie.state.durable.journal_values import (
 from coterie.state.durable.messages import Identity, Message, Output
 from coterie.state.durable.paths import failure_id
 
-_IDLE: Final = (TrackedPhase.ASKING, TrackedPhase.WAITING, TrackedPhase.PAUSED)
+_IDLE: Final = (TrackedPhase.ASKING, TrackedPhase.WAITING, TrackedPhase.PAUSED, TrackedPhase.POSTPONED)
 UNDER_WAY: Final = (TrackedPhase.STARTING, *_IDLE)
 TIMEOUTS: Final = (MarkKind.TIMED_OUT, MarkKind.INTERRUPTED)
 

@@ -9,7 +9,9 @@ import math
 from functools import partial
 from typing import Final
 
-from coterie.actors.errors import InvalidRequest, describe
+from coterie.actors.errors import InvalidRequest, Retry, describe
+from coterie.actors.runtime.durations import LONGEST
+from coterie.actors.runtime.durations import seconds as to_seconds
 from coterie.durable.encoding.failures import deliberate, is_deliberate
 from coterie.durable.turns.asks import (
     RUN,
@@ -36,6 +38,7 @@ from coterie.state.durable.journal_values import (
 )
 from coterie.state.durable.messages import Identity, Output, key_in, size_of
 
+SHORTEST_POSTPONEMENT: Final = 0.001  # In seconds. The clock of a test stands still, so a step would otherwise be tried for ever.
 PAUSE_SHARE: Final = 0.1  # A pause before a retry takes at most this share of `give_up_after`.
 
 
@@ -55,6 +58,9 @@ class RetriedWaits(LeavingWaits):
         """Store the beginning of a try, unless the wait must end instead."""
         if (kind := MarkKind.GUARD if isinstance(wait.start, Guard) else self._reason_to_end(wait)) is not None:
             self._end_for_good(wait, kind)
+            return
+        if self._now() < wait.postponed_until:
+            self._await_next_try(wait)
             return
         batch = self._turn.batch()
         if wait.start.is_ask and wait.error is not None:  # The cluster lets a failed callee run again only in a new round.
@@ -143,8 +149,32 @@ class RetriedWaits(LeavingWaits):
         elif event.outcome is not None:
             wait.failure = MarkKind.RAISED, event.outcome
             self._set_ready(wait, event.error)
+        elif isinstance(event.error, Retry):
+            self._postpone(wait, event.error)
         else:
             self._fail_try(wait, event.error, event.text)
+
+    def _postpone(self, wait: Tracked, error: Retry) -> None:
+        """Let a step wait for as long as it has asked, without counting a failure."""
+        try:
+            seconds = self._around.rules.retry if error.after is None else to_seconds(error.after)
+        except ValueError as invalid:
+            self._fail_try(wait, error, f"Retry(after={error.after!r:.80}): {invalid}")
+            return
+        wait.error = error
+        wait.postponed_until = self._now() + min(max(seconds, SHORTEST_POSTPONEMENT), LONGEST)
+        # The time is stored at once, so that a takeover doesn't shorten the wait.
+        self._cursor.left[wait.id] = wait.postponed_until
+        self._store(left=self._cursor.left)
+        self._await_next_try(wait)
+        self._review(wait)
+
+    def _await_next_try(self, wait: Tracked) -> None:
+        self._is_noted = False
+        self._move(wait, TrackedPhase.POSTPONED)
+        self._alarms.add(wait.postponed_until, wait)
+        if not self._in[TrackedPhase.PAUSED]:
+            self.failing_since = math.inf
 
     def _fail_try(self, wait: Tracked, error: BaseException, text: str) -> None:
         """Count an unexpected error, and pause before the next try."""
@@ -233,6 +263,8 @@ class RetriedWaits(LeavingWaits):
             else:
                 self._time_out(wait, wait.owes_timeout)
         elif wait.phase is TrackedPhase.PAUSED and now >= wait.retry_at:
+            self._move(wait, TrackedPhase.HELD)
+        elif wait.phase is TrackedPhase.POSTPONED and now >= wait.postponed_until:
             self._move(wait, TrackedPhase.HELD)
 
     def _take_explanation(self, wait: Tracked, error: BaseException, explained: BaseException | None) -> None:

@@ -104,7 +104,8 @@ class Waits(RetriedWaits):
     @property
     def is_asking(self) -> bool:
         """Whether the call waits for something that may take long, and needs no slot."""
-        return bool(self._open_asks or self._in[TrackedPhase.WAITING] or self._in[TrackedPhase.PAUSED]) or self._is_stalled
+        is_pausing = bool(self._in[TrackedPhase.PAUSED] or self._in[TrackedPhase.POSTPONED])
+        return is_pausing or bool(self._open_asks or self._in[TrackedPhase.WAITING]) or self._is_stalled
 
     def needs_callee(self, wait: Beginning) -> bool:
         """Return whether it waits outside this process, and has no stored outcome."""
@@ -186,7 +187,9 @@ class Waits(RetriedWaits):
             wait.failures = tries.failures
             wait.last_error = tries.error
         start = wait.start
-        if wait.id in cursor.left:
+        if isinstance(start, StepStart) and cursor.left.get(wait.id, math.inf) < math.inf:
+            wait.postponed_until = cursor.left[wait.id]
+        elif wait.id in cursor.left:
             wait.has_left = True
             if isinstance(start, Asked) and start.timeout is not None:
                 wait.owes_timeout = start.late()

@@ -181,7 +181,7 @@ class PathNote(msgspec.Struct, array_like=True):
     tries: Tries | None = None
     departure: Departure | None = None
     # A call that leaves its process lists its paused waits and its asks with a timeout here, each with the seconds until that timeout, if
-    # any. The list replaces the earlier one.
+    # any. A step that has raised `Retry` has the seconds until its next try. The list replaces the earlier one.
     left: dict[Id, Timeout | None] | None = None
     changes: InputChanges | None = None  # From format 15 on, this replaces the earlier value.
 

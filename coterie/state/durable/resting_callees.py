@@ -58,9 +58,12 @@ def rest_of(table: ActorTable, party: Party) -> Rest:
         return Rest.WORKING
     if (keys := table.keyed.get(party.actor)) is None:
         is_failing = table[party.actor].retry is not None or table[party.actor].condition == "retrying"
+        is_postponed = False
     else:
-        head = keys.rows.find(party.key) if keys.rows.stuck else None
+        head = keys.rows.find(party.key) if keys.rows.stuck or party.key not in keys.grants else None
         is_failing = head is not None and bool(head.error)
+        # A call that has left without an ask or a node wait has a step that has raised `Retry`.
+        is_postponed = head is not None and head.is_away and next(table.asks.edges(party), None) is None
     if is_failing:
         return Rest.FAILING
-    return Rest.WORKING if next(table.waits.of(party), None) is None else Rest.WAITING
+    return Rest.WAITING if is_postponed or next(table.waits.of(party), None) is not None else Rest.WORKING

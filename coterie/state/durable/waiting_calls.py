@@ -46,7 +46,9 @@ class WaitingCalls:
         while self.only_waits(party):
             if (wait := next(self._table.waits.of(party), None)) is not None:
                 return party, wait
-            party = next(self._table.asks.edges(party)).callee
+            if (ask := next(self._table.asks.edges(party), None)) is None:  # The call has a postponed step.
+                break
+            party = ask.callee
         return None
 
     def entries_beside(self, party: Party, wait: OpenWait) -> Iterator[Entry]:
@@ -73,7 +75,8 @@ class WaitingCalls:
             return earlier
         asks = islice(table.asks.edges(party), CALLEES if self._work < WORK else 1)
         times = [self.waited_until(ask.callee, depth + 1) for ask in asks]
-        return max(earlier, min(times, default=0.0 if wait is None else STILL_WAITS))
+        is_waiting = wait is not None or (head is not None and head.is_away)
+        return max(earlier, min(times, default=STILL_WAITS if is_waiting else 0.0))
 
     def _runs_step(self, party: Party, wait: OpenWait) -> bool:
         entries = list(self.entries_beside(party, wait))
