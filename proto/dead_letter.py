@@ -13,6 +13,7 @@ PARTIAL: Final = PREFIX + "partial"  # present if the letter lacks some of its d
 LETTER_ID: Final = PREFIX + "id"  # of an actor's letter, from format 11 on: its id, a space, and the name of the actor
 LETTER_TIMER: Final = PREFIX + "timer"  # likewise: the timer that has sent its message
 LETTER_TICKET: Final = PREFIX + "ticket"  # likewise: the ticket in hex of a tell with a `message_id` that has not arrived
+ANSWERED: Final = PREFIX + "answered"  # From format 15 on, the letter of an ask has this header. Its caller has got the error.
 REQUEUED: Final = "dead-letter-requeued"  # header of a record that was published again: the number of its dead letter
 # Header of a requeued record: the name of the handler that had failed, unless it was the main one.
 FOR_HANDLER: Final = "dead-letter-handler"

@@ -74,7 +74,7 @@ def is_answer(error: BaseException) -> bool:
 
     A group, as `asyncio.TaskGroup` raises it, is an answer if all its errors are.
     """
-    return all(isinstance(each, HandlerFailed) and type(each) not in (HandlerFailed, Deadlock) for each in _ungrouped(error))
+    return all(isinstance(each, HandlerFailed) and type(each) not in (HandlerFailed, Deadlock) for each in ungrouped(error))
 
 
 def is_deliberate(error: BaseException) -> bool:
@@ -82,7 +82,7 @@ def is_deliberate(error: BaseException) -> bool:
 
     `Deadlock` counts, since its circle would otherwise never open. A group is deliberate if all its errors are.
     """
-    return all(map(_is_deliberate, _ungrouped(error)))
+    return all(map(_is_deliberate, ungrouped(error)))
 
 
 def is_refusal(error: BaseException) -> bool:
@@ -109,7 +109,7 @@ def unstorable(error: CoterieError) -> CoterieError:
 
 
 def is_unstorable(error: BaseException) -> bool:
-    return any(_UNSTORABLE in vars(each) for each in _ungrouped(error))
+    return any(_UNSTORABLE in vars(each) for each in ungrouped(error))
 
 
 def overtime(seconds: float | None) -> TimeoutError:
@@ -135,15 +135,16 @@ def is_unfit(error: BaseException) -> bool:
 
 
 def is_over_limit(error: BaseException) -> bool:
-    return any(_UNSTORABLE in vars(each) and isinstance(each, PayloadTooLarge) for each in _ungrouped(error))
+    return any(_UNSTORABLE in vars(each) and isinstance(each, PayloadTooLarge) for each in ungrouped(error))
 
 
-def _ungrouped(error: BaseException) -> Iterator[BaseException]:
+def ungrouped(error: BaseException) -> Iterator[BaseException]:
+    """Yield the errors of a group, or else the error itself."""
     if isinstance(error, HandlerFailed) or not isinstance(error, BaseExceptionGroup):
         yield error
     else:
         for each in error.exceptions:
-            yield from _ungrouped(each)
+            yield from ungrouped(each)
 
 
 def reply_for(error: BaseException) -> Output:
@@ -152,7 +153,7 @@ def reply_for(error: BaseException) -> Output:
     if isinstance(meant := meaning(error), Deadlock):
         error = meant
     elif is_answer(error):
-        error = next(_ungrouped(error))
+        error = next(ungrouped(error))
     if is_answer(error) or isinstance(error, Deadlock):
         below = [each for each in type(error).__mro__ if issubclass(each, HandlerFailed) and each is not HandlerFailed]
         details.classes = [path_of(each) for each in below]

@@ -285,7 +285,9 @@ class LocalNode:
     def still_waits(self, party: Party, advice: str) -> DeadlineExceeded:
         """Return the error of an ask that is held up by a call that has left."""
         waits = [f"the {'sleep' if each.kind == 'sleep' else 'signal'} {each.name!r}" for each in self.waits_of(party)]
-        return DeadlineExceeded(f"the actor {party} has not answered, since it waits for {', '.join(waits) or 'another actor or a postponed step'}; {advice}")
+        return DeadlineExceeded(
+            f"the actor {party} has not answered, since it waits for {', '.join(waits) or 'another actor or a postponed step'}; {advice}"
+        )
 
     # -- time -------------------------------------------------------------------------------------------------------------------
 

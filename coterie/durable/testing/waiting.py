@@ -9,7 +9,7 @@ from typing import Final, Protocol
 from coterie.actors.errors import HandlerFailed, InvalidRequest, describe
 from coterie.actors.messages import Status
 from coterie.durable.running.failure_log import Failure, FailureLog, Place
-from coterie.proto.dead_letter import PREFIX
+from coterie.proto.dead_letter import ANSWERED, PREFIX
 from coterie.proto.packing import pack
 from coterie.sdk.link import Link
 from coterie.state.codec import decode_result
@@ -154,7 +154,7 @@ class ActorWaiter:
         """Note a failure that has raised nothing here, such as a tell to a wrong name."""
         seq = int(letter.headers.get(PREFIX + "seq", 0))  # A `seq` of 0 means that the message has never reached a mailbox.
         place = Place(letter.actor, letter.key if seq else "", letter.topic, seq or -letter.id)
-        if place not in self._seen.raised:
+        if place not in self._seen.raised and ANSWERED not in letter.headers:  # The caller of an ask has got its error.
             error = HandlerFailed(f"a message has become a dead letter: {letter.headers.get(PREFIX + 'reason')}")
             self._errors.setdefault(place, Failure(error, self._began))
 

@@ -29,6 +29,7 @@ from coterie.durable.turns.suspects import Suspicion
 from coterie.durable.turns.verdicts import FailedAttempt, Verdict, verdict_for
 from coterie.durable.turns.wait_errors import causes_of
 from coterie.durable.turns.waits import Waits
+from coterie.proto.dead_letter import ANSWERED
 from coterie.proto.packing import pack
 from coterie.proto.record_batch import CALLER_HEADER, CRON_HEADER, MESSAGE_ID_HEADER, UNPLANNED_HEADER
 from coterie.state.durable.findings import CANCELLED, DEADLOCKED, explain
@@ -245,6 +246,7 @@ class FirstMessage(Batching):
         match verdict:
             case Verdict.ANSWER:
                 self._report_half_done(message, error)
+                self._keep_outcomes(message, error)
                 self._move_past(self._reply_for(error))
             case Verdict.SET_ASIDE if waits is not None and waits.is_own_cancel(error) and not waits.describe_finished():
                 self._move_past()
@@ -257,6 +259,21 @@ class FirstMessage(Batching):
                 self._plan_retry(message)
             case Verdict.RETRY:
                 self._plan_retry(message)
+
+    def _keep_outcomes(self, message: Message, error: BaseException) -> None:
+        """Leave a letter if a wait's error ends an ask after work that nothing has undone."""
+        waits = self.message_waits
+        if waits is None or not is_refusal(error) or waits.is_own_cancel(error) or not waits.was_surprised_by(error):
+            return
+        if not (finished := waits.describe_finished()):
+            return
+        around = self._around
+        reason = f"{describe(error)} (its caller has got this error, but nothing has undone {finished})"
+        if not around.has_format_15():  # A node of 0.11.0 would requeue such a letter together with all others.
+            around.alert(f"has ended an ask with {reason}; catch that error, and undo the work", self.key)
+            return
+        letter = letter_for(message, Failed(around.actor, self.key, around.node, self.attempt, reason), around.rules.letters, True)
+        self._send([letter._replace(headers=(letter.headers or {}) | {ANSWERED: "1"})])
 
     def _reply_for(self, error: BaseException) -> Output:
         # The call may have undone its work before it refused, for example by releasing reserved goods. If its caller's retry ran the call

@@ -47,6 +47,8 @@ class Tracked:
         # The mark that the outcome needs if further work follows it. The cluster lacks this failure so far.
         self.failure: tuple[MarkKind, Output] | None = None
         self.has_woken = False  # The method's task sets this without the turn's lock, when it continues with the outcome.
+        self.has_begun = False  # Whether this attempt or an earlier one has begun the wait.
+        self.earlier_waits = 0  # The number of waits for which the method had asked when it got the outcome.
         self.began_at = 0.0  # When this attempt has asked for the wait.
         self.lasted = 0.0  # The seconds from then until the phase RELEASED, if the method is a coroutine.
         self.was_paced = False  # Whether the wait has entered the phase PACED, which happens at most once.

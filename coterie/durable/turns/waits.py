@@ -12,10 +12,11 @@ from __future__ import annotations
 import heapq
 import math
 from collections.abc import Callable
+from itertools import islice
 from typing import Final
 
 from coterie.actors.errors import DeadlineExceeded, InvalidRequest, PathChanged
-from coterie.durable.encoding.failures import is_refusal, is_unstorable, overtime
+from coterie.durable.encoding.failures import is_refusal, is_unstorable, overtime, ungrouped
 from coterie.durable.turns.asks import (
     RUN,
     Asked,
@@ -118,6 +119,12 @@ class Waits(RetriedWaits):
             error = error.exceptions[0]
         return any(each.outcome is error and each.interruption is MarkKind.CANCELLED for each in list(self._tracked.values()))
 
+    def was_surprised_by(self, error: BaseException) -> bool:
+        """Return whether the method has passed on a wait's error, and has begun nothing since."""
+        waits = self._tracked.values()
+        failed = [each for each in waits if any(each.outcome is part for part in ungrouped(error))]
+        return any(not any(later.has_begun for later in islice(waits, each.earlier_waits, None)) for each in failed)
+
     def describe_effects(self) -> str:
         """Name the asks and steps that may have had an effect."""
         return listed(describe_wait(each.start) for each in self._tracked.values() if _has_effect(each.start))
@@ -181,6 +188,7 @@ class Waits(RetriedWaits):
         """Let a wait that an earlier attempt began end as it did then."""
         cursor = self._cursor
         cursor.note_asked(wait.id)
+        wait.has_begun = True
         self._allowance.note_replayed()
         self._progress_at = self._now()
         if (tries := cursor.path.tries.get(wait.id)) is not None:
@@ -316,6 +324,7 @@ class Waits(RetriedWaits):
                 began.setdefault(wait.id, began.get(wait.start.wanted.dropped, self._now()))
             if (seconds := wait.start.give_up_after) is not None and wait not in self._limited:
                 self._limit(wait, seconds)
+            wait.has_begun = True
             if wait.digests:
                 self._recorder.store_inputs(wait.id, wait.digests)
             self._try(wait)
@@ -385,6 +394,7 @@ class Waits(RetriedWaits):
             return
         self._activity += 1
         self._released = None
+        wait.earlier_waits = len(self._tracked)
         self._allowance.has_met_limit |= wait.interruption is MarkKind.EXHAUSTED
         if self._cursor.has_end(wait.id):
             self._note_replayed(wait)

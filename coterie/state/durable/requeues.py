@@ -9,8 +9,8 @@ import re
 from collections import Counter
 from fnmatch import fnmatchcase
 
-from coterie.proto.dead_letter import FOR_HANDLER, LETTER_ID, LETTER_TICKET, LETTER_TIMER, PARTIAL, PREFIX
-from coterie.proto.formats import FORMAT_14
+from coterie.proto.dead_letter import ANSWERED, FOR_HANDLER, LETTER_ID, LETTER_TICKET, LETTER_TIMER, PARTIAL, PREFIX
+from coterie.proto.formats import FORMAT_14, FORMAT_15
 from coterie.proto.record_batch import IDENTITY_HEADER, TIMER_HEADER
 from coterie.state.commands import Declined, Done, Refused, Result, Stepped
 from coterie.state.durable.asks import Party
@@ -34,7 +34,7 @@ def change_letters(table: ActorTable, command: ChangeLetters, index: int) -> Res
             continue
         if command.action in ("dismiss", "erase"):
             fate = _discard(table, letter, erases=command.action == "erase")
-        elif refusal := _refusal(table, letter, afresh=command.action == "afresh"):
+        elif refusal := _why_alone(table, letter) or _refusal(table, letter, afresh=command.action == "afresh"):
             counts["refused"] += 1
             notice = notice or refusal
             continue
@@ -104,6 +104,13 @@ def _discard(table: ActorTable, letter: Letter, erases: bool) -> Fate:
     fate = Fate.ERASED if erases else Fate.DISMISSED
     table.open_letters.close(letter.actor, letter.id, fate)
     return fate
+
+
+def _why_alone(table: ActorTable, letter: Letter) -> str:
+    """Return why only a requeue that names a letter may run it, or ""."""
+    if ANSWERED not in letter.headers or table.format < FORMAT_15:
+        return ""
+    return "its caller has got the error, and may have sent it again; run it with `coterie dead-letters --requeue NUMBER`, or dismiss it"
 
 
 def _refusal(table: ActorTable, letter: Letter, afresh: bool) -> str:
