@@ -79,8 +79,9 @@ def _of_fields(value: object) -> dict[str, object]:
 
 @lru_cache(maxsize=4096)
 def _fields_of(cls: type) -> list[tuple[str, Default]] | None:
-    # A dataclass or a model that SQLAlchemy maps loads its fields from the database.
-    return sorted(defaults_of(cls).items()) if has_fields(cls) and not hasattr(cls, "__mapper__") else None
+    # An instance that equals only itself is no value. One that SQLAlchemy maps loads its fields from the database.
+    is_value = has_fields(cls) and cls.__eq__ is not object.__eq__ and not hasattr(cls, "__mapper__")
+    return sorted(defaults_of(cls).items()) if is_value else None
 
 
 def _is_left_out(value: object, default: Default) -> bool:

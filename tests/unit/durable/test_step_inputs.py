@@ -174,13 +174,18 @@ def test_a_step_remembers_each_value_with_which_it_has_run():
 def test_clients_counters_and_times_of_creation_are_no_inputs():
     calls = []
 
-    def fake(client: object, request: Request, tags: set[str]) -> None:
+    @dataclass(eq=False)
+    class Session:
+        requests: int = 0
+
+    def fake(client: object, session: Session, request: Request, tags: set[str]) -> None:
+        session.requests += 1
         calls.append(request.id)
 
     class Order(ClusterActor[int]):
         def place(self) -> None:
             for name in "abc":
-                self.node.step(name, fake, threading.Lock(), Request(name), {"x", "y"})
+                self.node.step(name, fake, threading.Lock(), Session(), Request(name), {"x", "y"})
                 self.node.step(f"note {name}", lambda name=name: calls.append(name.upper()))
                 self.node.sleep("pause", 1)
             self.state = 1
