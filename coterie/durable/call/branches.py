@@ -9,13 +9,15 @@ import asyncio
 import contextlib
 import sys
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextvars import Context
 from functools import partial
-from types import FunctionType
 from typing import Any, Final, Protocol
 
-from coterie.durable.turns.asks import BranchWork, Inspected, WaitEvent
+from coterie.durable.call.loop_timeouts import UNDER_TIMEOUT, LoopTimeouts
+from coterie.durable.call.orphans import Orphans
+from coterie.durable.call.task_links import awaiting, chain_of
+from coterie.durable.turns.asks import Beginning, BranchWork, GatherFailed, Inspected, NodeWaitStart, OrphansCancelled, WaitEvent
 from coterie.sdk.calls.actor_call import CURRENT_CALL
 from coterie.sdk.calls.coroutines import TaskFactory
 
@@ -40,7 +42,8 @@ class CallBranches:
     """The tasks of one call. Create it in the call's own task.
 
     Attributes:
-        waiting: The tasks that are in a step, an ask or a node wait.
+        waiting: The tasks that are in a step, an ask or a node wait, each with that wait.
+        late_failures: The waits that have failed since the method returned, each with the outermost tasks that await it.
     """
 
     def __init__(self, call: Call) -> None:
@@ -53,7 +56,14 @@ class CallBranches:
         # for that since so many tasks have ended.
         self._settled_ends = 0
         self._settling_ends = 0  # It is making the passes for so many ends.
-        self.waiting: set[asyncio.Task[Any]] = set()
+        self.waiting: dict[asyncio.Task[Any], Beginning] = {}
+        self.timeouts = LoopTimeouts(self._loop)
+        self.orphans = Orphans()
+        self._is_stopping_orphans = False  # Whether the turn holds new waits back until it gets `OrphansCancelled`.
+        self.late_failures: list[tuple[Beginning, list[asyncio.Task[Any]]]] | None = None
+        # After the method has returned, its task awaits this future until these tasks have left their waits.
+        self._joining: asyncio.Future[None] | None = None
+        self._joined: set[asyncio.Task[Any]] = set()
         self._remaining: float | None = None  # The seconds that are left of the class's timeout, while that is suspended.
         _Factory.install(self._loop)
 
@@ -63,8 +73,109 @@ class CallBranches:
         return bool(self._added) and any(not task.done() for task in self._tasks)
 
     def add(self, task: asyncio.Task[Any]) -> None:
-        self._added += task not in self._tasks
-        self._tasks[task] = None
+        if task not in self._tasks:
+            self._added += 1
+            self._tasks[task] = None
+            task.add_done_callback(self._note_end, context=Context())
+
+    def _note_end(self, task: asyncio.Task[Any]) -> None:
+        # `task.exception()` would keep asyncio from logging an error that nobody retrieves.
+        if task.cancelled() or getattr(task, "_exception", True) is not None:
+            self.orphans.may_exist = True
+
+    @property
+    def has_tasks(self) -> bool:
+        """Whether a further task has not ended."""
+        return bool(self.waiting) or (self._added > 0 and not all(task.done() for task in self._tasks))
+
+    @property
+    def is_on_own_loop(self) -> bool:
+        """False in a thread of the call that runs an event loop of its own."""
+        return asyncio._get_running_loop() is self._loop
+
+    # -- the waits of its tasks -------------------------------------------------------------------------------------------------
+
+    def prepare_wait(self, task: asyncio.Task[Any], wait: Beginning) -> None:
+        """Describe a wait that the current task is about to begin."""
+        if not self.is_on_own_loop:
+            return
+        wait.is_orphan = self.orphans.includes(task)
+        if not wait.is_orphan:
+            self.stop_orphans()
+        if isinstance(wait, NodeWaitStart) and wait.is_timed and not wait.wanted.dropped and self.timeouts.limits(task):
+            wait.mistake = UNDER_TIMEOUT
+
+    def note_failure(self, task: asyncio.Task[Any], wait: Beginning) -> None:
+        """Note that a wait has raised its outcome."""
+        self.orphans.may_exist |= task is not self._main
+        if self.late_failures is not None and not wait.is_orphan and self.is_on_own_loop:
+            self.late_failures.append((wait, [each for each in chain_of(task) if not awaiting([each])]))
+
+    def end_wait(self, task: asyncio.Task[Any]) -> None:
+        self.waiting.pop(task, None)
+        if task in self._joined:
+            self._joined.remove(task)
+            if not self._joined and self._joining is not None and not self._joining.done():
+                self._joining.set_result(None)
+
+    def _own_waits(self) -> list[tuple[asyncio.Task[Any], Beginning]]:
+        return [(task, wait) for task, wait in list(self.waiting.items()) if task.get_loop() is self._loop]
+
+    async def wait_for_work(self) -> bool:
+        """Wait until the open steps and asks have ended. Returns False if there are none."""
+        working = {task: wait for task, wait in self._own_waits() if not (isinstance(wait, NodeWaitStart) and wait.is_timed)}
+        if not working:
+            return False
+        for wait in working.values():
+            wait.outlives_method = True
+        self._joined = set(working)
+        self._joining = self._loop.create_future()
+        await self._joining
+        return True
+
+    # -- the orphans of a failed `gather` ---------------------------------------------------------------------------------------
+
+    def stop_orphans(self) -> None:
+        """Let any orphans end before the current task goes on."""
+        current = asyncio.current_task()
+        assert current is not None
+        if self.orphans.may_exist and self._search_orphans(current):
+            call = self._call()
+            if call is None or call.report is None:  # No wait has begun, so no step can be running.
+                self.orphans.cancel()
+            elif not self._is_stopping_orphans:
+                self._report_orphans(call)
+
+    def _search_orphans(self, current: asyncio.Task[Any]) -> bool:
+        tasks = self._find_tasks()
+        if has_found := self.orphans.search(tasks, current, lambda: not self._is_handing_over(tasks)):
+            self._mark_orphans()
+        return has_found
+
+    def _mark_orphans(self) -> None:
+        for task, wait in self._own_waits():
+            wait.is_orphan = self.orphans.includes(task)
+
+    def _report_orphans(self, call: Call) -> None:
+        assert call.report is not None
+        self._is_stopping_orphans = True
+        call.report(GatherFailed(partial(self._soon, self._cancel_orphans)))
+
+    def _cancel_orphans(self, call: Call) -> None:
+        def cancel() -> None:
+            self.orphans.cancel()
+            self._after_passes(LEAD_PASSES, end)
+
+        def end() -> None:
+            assert call.report is not None
+            self._mark_orphans()  # A shielded wait outlasts its orphan, and a further `gather` may have failed meanwhile.
+            if self.orphans.exist:
+                self._report_orphans(call)
+            else:
+                self._is_stopping_orphans = False
+                call.report(OrphansCancelled())
+
+        self._after_passes(LEAD_PASSES, cancel)  # The latest outcome must first reach the tasks that await its task.
 
     # -- any thread -------------------------------------------------------------------------------------------------------------
 
@@ -142,7 +253,10 @@ class CallBranches:
         tasks = self._find_tasks()
         if self._is_handing_over(tasks):
             return BranchWork.SOME
-        idle = self.waiting | _awaiting(tasks)
+        # A timeout that the method has set after a sleep or a `wait_for` had begun can expire only while the call stays.
+        if any(isinstance(wait, NodeWaitStart) and wait.is_timed and self.timeouts.limits(task) for task, wait in self._own_waits()):
+            return BranchWork.SOME
+        idle = {*self.waiting, *awaiting(tasks), *([self._main] if self._joined else [])}
         return BranchWork.NONE if idle.issuperset(tasks) else BranchWork.SOME
 
 
@@ -155,66 +269,8 @@ class _Factory(TaskFactory):
     def __call__(self, loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> Any:
         task = super().__call__(loop, coroutine, **options)
         context = options.get("context")
-        call = CURRENT_CALL.get() if context is None else context.get(CURRENT_CALL)
+        call: Any = CURRENT_CALL.get() if context is None else context.get(CURRENT_CALL)
         if (branches := getattr(call, "branches", None)) is not None and isinstance(task, asyncio.Task):
             branches.add(task)
+            call.unawaited.note_task(task, coroutine)
         return task
-
-
-class _Collector(list[object]):
-    """Equals nothing, and keeps each object with which it is compared."""
-
-    __hash__ = None
-
-    def __eq__(self, other: object) -> bool:
-        self.append(other)
-        return False
-
-    def __ne__(self, other: object) -> bool:
-        return not self == other
-
-    def __call__(self, task: object) -> None:
-        """Exists only because a callback must be callable."""
-
-
-def _awaiting(tasks: list[asyncio.Task[Any]]) -> set[asyncio.Task[Any]]:
-    """Return the tasks that are suspended until one of these tasks ends.
-
-    A task that awaits a future is the owner of one of its callbacks. `gather`, `wait` and a task group put a future of their own between
-    the two, which their callback refers to. A callback alone proves nothing, since nobody may await that future yet.
-    """
-    found = set()
-    unvisited: list[asyncio.Future[Any]] = list(tasks)
-    seen = set(unvisited)
-    while unvisited:
-        for callback in _callbacks_of(unvisited.pop()):
-            # The callback that wakes a task is none of its public methods, such as `cancel`.
-            owner = getattr(callback, "__self__", None)
-            if isinstance(owner, asyncio.Task) and not hasattr(owner, getattr(callback, "__name__", "")):
-                found.add(owner)
-                continue
-            futures = {each for each in _referred_to_by(callback) if isinstance(each, asyncio.Future)} - seen
-            seen |= futures
-            unvisited += [each for each in futures if not isinstance(each, asyncio.Task)]
-    return found
-
-
-def _referred_to_by(callback: object) -> Iterator[object]:
-    """Yield what a callback of asyncio refers to. Other callbacks explain nothing."""
-    if not str(getattr(getattr(callback, "func", callback), "__module__", "")).startswith("asyncio."):
-        return
-    if isinstance(callback, partial):
-        yield from callback.args
-    elif isinstance(group := getattr(callback, "__self__", None), asyncio.TaskGroup):
-        yield from vars(group).values()
-    elif isinstance(callback, FunctionType):
-        for cell in callback.__closure__ or ():
-            with contextlib.suppress(ValueError):  # The cell is empty.
-                yield cell.cell_contents
-
-
-def _callbacks_of(future: asyncio.Future[Any]) -> list[object]:
-    # asyncio has no method that lists them. But `remove_done_callback` compares its argument with each, and removes only equal ones.
-    collector = _Collector()
-    future.remove_done_callback(collector)
-    return collector

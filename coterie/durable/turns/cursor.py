@@ -23,7 +23,7 @@ from coterie.state.durable.journal_values import (
     StoredPath,
     mark_of,
 )
-from coterie.state.durable.paths import ADOPTED, BEGINNINGS, FIRST_ID, PACED, UNANSWERED, describe_event, failure_id
+from coterie.state.durable.paths import ADOPTED, BEGINNINGS, FIRST_ID, LATE, PACED, UNANSWERED, describe_event, failure_id
 from coterie.transport.escaping import as_argument
 
 # A replay may stall for so many seconds longer than the first attempt did. The margin doubles with each departure of the message.
@@ -182,6 +182,12 @@ class Cursor:
             return self.path.events[place].lasted
         # The limit keeps a wait of hours from delaying a message whose earlier code has just come back.
         return min(self.path.events[place].lasted, self._margin) if self.is_paced and place >= self._paced_from else 0.0
+
+    def timeouts_before(self, wait: bytes) -> int:
+        """Return how many of asyncio's timeouts must fire before a stored outcome."""
+        label = self.path.events[self._ends[wait]].label if wait in self._ends else ""
+        count = label.removeprefix(LATE) if label.startswith(LATE) else ""
+        return int(count) if count.isdecimal() else 0
 
     def time_to_end(self, wait: bytes) -> float:
         """Return the seconds after which a timer may stop a wait again."""

@@ -61,8 +61,8 @@ class Recorder:
         if refusal:
             self._refusals.append(refusal)
 
-    def note_end(self, wait: bytes, mark: Mark | None = None, refusal: bytes = b"", lasted: float = 0.0) -> None:
-        self.note(PathEvent(EventKind.ENDED, wait, lasted=lasted), mark, refusal)
+    def note_end(self, wait: bytes, mark: Mark | None = None, refusal: bytes = b"", lasted: float = 0.0, label: str = "") -> None:
+        self.note(PathEvent(EventKind.ENDED, wait, label=label, lasted=lasted), mark, refusal)
 
     def store_inputs(self, step: bytes, digests: bytes) -> None:
         """Store the digests of a step's inputs with its beginning."""

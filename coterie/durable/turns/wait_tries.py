@@ -27,7 +27,7 @@ from coterie.durable.turns.cursor import Cursor
 from coterie.durable.turns.pauses import pause_after
 from coterie.durable.turns.surroundings import Surroundings
 from coterie.durable.turns.tracked_wait import Alarms, Tracked, TrackedPhase
-from coterie.durable.turns.wait_errors import describe_wait, error_of_mark, is_seen_by_caller
+from coterie.durable.turns.wait_errors import CANCEL_LOSERS, describe_wait, error_of_mark, is_seen_by_caller
 from coterie.durable.turns.wait_leaving import LeavingWaits
 from coterie.durable.turns.wait_table import UNDER_WAY, Waiter, resolve_wait
 from coterie.state.durable.journal_values import (
@@ -294,6 +294,8 @@ class RetriedWaits(LeavingWaits):
 
 def remark_on_retries(wait: Tracked) -> str:
     start = wait.start
+    if start.outlives_method:
+        return f" (the method has returned, and its call waits for {describe_wait(start)}; {CANCEL_LOSERS})"
     if start.attempts is not None or start.give_up_after is not None:
         return f" ({describe_wait(start)} is retried until it gives up)"
     options = "give_up_after" if isinstance(start, Asked | NodeWaitStart) else "attempts or give_up_after"

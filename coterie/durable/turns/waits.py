@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import heapq
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from itertools import islice
 from typing import Final
 
@@ -23,11 +23,13 @@ from coterie.durable.turns.asks import (
     AttemptEnded,
     Beginning,
     Cancelled,
+    GatherFailed,
     Guard,
     Inspected,
     Interruptible,
     MethodEnded,
     NodeWaitStart,
+    OrphansCancelled,
     Overtime,
     Settled,
     SignalUsed,
@@ -40,6 +42,7 @@ from coterie.durable.turns.asks import (
     beginning_of,
 )
 from coterie.durable.turns.cursor import Cursor
+from coterie.durable.turns.failed_gather import FailedGather
 from coterie.durable.turns.input_check import InputCheck
 from coterie.durable.turns.surroundings import Surroundings
 from coterie.durable.turns.tracked_wait import Tracked, TrackedPhase
@@ -55,7 +58,7 @@ from coterie.state.durable.journal_values import (
     PathNote,
 )
 from coterie.state.durable.messages import Identity, Output, size_of
-from coterie.state.durable.paths import failure_id
+from coterie.state.durable.paths import LATE, ORPHANED, failure_id
 
 _METHOD_HAS_ENDED: Final = "the method that made this ask or step has ended"
 
@@ -85,6 +88,7 @@ class Waits(RetriedWaits):
         # This heap has the waits whose outcomes have arrived between two attempts, in the order of their arrival.
         self._arrived: list[tuple[int, int, Tracked]] = []
         self._patches: dict[str, bool] = {}
+        self._gather: FailedGather | None = None
 
         self._activity = 0
         self._settled_at = -1  # The `_activity` at which the loop has last settled.
@@ -189,6 +193,8 @@ class Waits(RetriedWaits):
         cursor = self._cursor
         cursor.note_asked(wait.id)
         wait.has_begun = True
+        if self._gather is not None and not wait.start.is_orphan:
+            self._gather.has_later_work = True
         self._allowance.note_replayed()
         self._progress_at = self._now()
         if (tries := cursor.path.tries.get(wait.id)) is not None:
@@ -275,6 +281,8 @@ class Waits(RetriedWaits):
             self._land_cancel()
         if not self._is_ending:
             self._release_next()
+            if self._gather is not None and self._released is None and self._gather.is_due(self._open):
+                self._gather.cancel()
             self._check_ending(self._now())
         if self.only_waits:
             self._idling.begin(has_asks=bool(self._in[TrackedPhase.ASKING]))
@@ -303,7 +311,9 @@ class Waits(RetriedWaits):
         if self._has_departure:
             self._has_departure = False
             self._store(departure=Departure(self._cursor.path.departure.number))
-        held = self._in[TrackedPhase.HELD]
+        held: Collection[Tracked] = self._in[TrackedPhase.HELD]
+        if self._gather is not None:
+            held = list(filter(self._gather.admits, held))
         if not held or not self._is_settled(next(iter(held))):
             return
         if self._turn.is_closing:  # The end of the grace period could cut the work off, or the stop could look like the method's own.
@@ -344,7 +354,13 @@ class Waits(RetriedWaits):
         if wait is None or wait.phase is not TrackedPhase.READY:
             return
         seconds = wait.began_at + self._cursor.duration_of(wait.id) - self._now()
-        if seconds > 0 and not wait.was_paced and wait.start.on_postponed is not None:
+        timeouts = 0 if wait.has_awaited_timeouts or not _has_effect(wait.start) else self._cursor.timeouts_before(wait.id)
+        if timeouts and wait.start.on_postponed is not None:
+            self._move(wait, TrackedPhase.PACED)
+            wait.has_awaited_timeouts = True
+            wait.start.owed_timeouts = timeouts
+            wait.start.on_postponed(self._cursor.patience)  # A timeout around work outside the steps may never fire again.
+        elif seconds > 0 and not wait.was_paced and wait.start.on_postponed is not None:
             self._move(wait, TrackedPhase.PACED)
             wait.was_paced = True
             wait.start.on_postponed(seconds)  # The timer runs beside the method's own, and the class's `timeout` leaves it out.
@@ -403,7 +419,8 @@ class Waits(RetriedWaits):
             self._freed += self._freed_by(wait)  # A replayed wait counts nothing, or each return of a call would earn its whole journal.
             is_refused = wait.start.is_ask and isinstance(wait.outcome, BaseException) and wait.failure is None
             mark = wait.failure and self._mark(wait, *wait.failure)
-            self._recorder.note_end(wait.id, mark, wait.start.entry_id if is_refused else b"", wait.lasted)
+            label = f"{LATE}{wait.start.timeouts_before}" if wait.start.timeouts_before and _has_effect(wait.start) else ""
+            self._recorder.note_end(wait.id, mark, wait.start.entry_id if is_refused else b"", wait.lasted, label)
             if is_refused and isinstance(wait.outcome, BaseException) and is_refusal(wait.outcome):
                 self._recorder.keep_refusal(wait.start.entry_id)
         self._close(wait)
@@ -444,6 +461,12 @@ class Waits(RetriedWaits):
                 self._depart()  # The class's timeout may be shorter than the limit of a stall, and must not hide the cause.
             case Overtime():
                 self.fail(overtime(self._around.timeout))
+            case GatherFailed():
+                self._note_activity()
+                self._has_branches = True
+                self._gather = FailedGather(self._cursor, event.cancel)
+            case OrphansCancelled():
+                self._gather = None
             case MethodEnded():
                 self._has_method_ended = True
             case SignalUsed():
@@ -463,7 +486,9 @@ class Waits(RetriedWaits):
             self._note_replayed(wait)
         elif has_begun and not self._cursor.has_end(wait.id):
             is_timed = isinstance(wait.start, NodeWaitStart) and wait.start.is_timed  # Stopping such a wait is no failure.
-            self._recorder.note_end(wait.id, self._mark(wait, MarkKind.INTERRUPTED, None if is_timed else Output("error", "", b"")))
+            mark = self._mark(wait, MarkKind.INTERRUPTED, None if is_timed else Output("error", "", b""))
+            is_orphaned = wait.start.is_orphan and self._gather is not None and self._gather.is_cancelling
+            self._recorder.note_end(wait.id, mark, label=ORPHANED if is_orphaned else "")
         if wait is self._released:
             self._released = None
         if wait is self._cancelling:
@@ -515,7 +540,11 @@ class Waits(RetriedWaits):
         return -math.inf if self.blocks and not self._has_branches else max(self._progress_at, self.since) + self._cursor.patience
 
     def _check_ending(self, now: float) -> None:
-        if now >= self.depart_at:
+        if now >= self.depart_at and self._gather is not None and not self._gather.is_cancelling:
+            # The path shows no cancellation of an orphan that was in no wait, but the method may need that to go on.
+            self._progress_at = now
+            self._gather.cancel()
+        elif now >= self.depart_at:
             self._depart()
         elif now >= self._leave_at:
             self._store_left()

@@ -34,6 +34,8 @@ FIRST_ID: Final = text_key("path")
 ADOPTED: Final = "adopted"  # The first entry has this label if `adoption` has derived its events.
 UNANSWERED: Final = "unanswered"  # The end of an adopted ask has this label if the method has gone on without the answer.
 PACED: Final = "paced"  # The end of an adopted step has this label, since each replay lets that step last as long as it did.
+ORPHANED: Final = "orphaned"  # The end of a wait has this label if the call has cancelled it after a failed `gather`.
+LATE: Final = "late "  # The end of a step or an ask has this label and a number if so many of asyncio's timeouts have fired before it.
 DEPARTURE_ID: Final = text_key("departure")
 BEGINNINGS: Final = (EventKind.STEP, EventKind.ASK, EventKind.PATCH, *NODE_WAITS)
 # These are the labels of the five sorts of entries.

@@ -1,0 +1,274 @@
+"""Forgotten awaits, leftover tasks, a failed `gather` and asyncio's timeouts change no outcome."""
+
+import asyncio
+import contextlib
+
+import pytest
+
+from coterie import GaveUp, InvalidRequest
+from coterie.durable.call.branches import CallBranches
+from coterie.durable.call.loop_timeouts import LoopTimeouts
+from tests.unit.durable.stories import ASYNC, Courier, Declined, Story, stories
+
+story = stories(*ASYNC, pytest.mark.ci)
+
+FORGOTTEN = {
+    "step": lambda order: order.node.step("charge", int),
+    "sleep": lambda order: order.node.sleep("nap", 1),
+    "wait_for": lambda order: order.node.wait_for("approval", bool, timeout=None),
+    "ask": lambda order: order.node.actor_named("courier", Courier).ask(Courier.ship, "book"),
+    "refuse_cancel": lambda order: order.node.refuse_cancel(),
+}
+
+
+@pytest.mark.parametrize("kind", FORGOTTEN)
+def test_a_forgotten_await_commits_nothing(story, kind):
+    async def version(order):
+        FORGOTTEN[kind](order)
+        await order.step("mail")
+
+    story.start(version)
+    with pytest.raises(InvalidRequest, match=f"has not awaited its {kind}"):
+        story.place()
+    assert story.ended == 0
+
+
+def test_a_deliberate_error_skips_no_forgotten_undo(story):
+    async def version(order):
+        await order.step("charge")
+        order.node.step("refund", int)
+        raise Declined
+
+    story.start(version)
+    with pytest.raises(InvalidRequest, match=r"has not awaited its step\('refund'"):
+        story.place()
+
+
+def test_a_cancelled_task_need_not_await_the_step_that_it_has_got(story):
+    async def version(order):
+        async def limited(step):
+            async with semaphore:
+                await step
+                await asyncio.Event().wait()
+
+        semaphore = asyncio.Semaphore(1)
+        with contextlib.suppress(Declined):
+            await asyncio.gather(order.step("charge"), *(limited(order.node.step(name, int)) for name in "ab"))
+        await order.step("undo")
+
+    story.services.declines.add("charge")
+    story.start(version)
+    story.place()
+    assert (story.done, story.ended) == (["undo"], 1)
+
+
+async def leave_a_task(order):
+    async def work():
+        await order.step("charge")
+        await order.step("mail")
+
+    order.tasks = asyncio.create_task(work()), asyncio.create_task(order.sleep("nap", "1h"))
+
+
+def test_a_call_waits_for_the_steps_that_its_method_has_left(story):
+    story.start(leave_a_task)
+    story.place()
+    assert (story.done, story.ended) == (["charge", "mail"], 1)
+
+
+def test_a_step_that_refuses_after_the_method_has_returned_fails_the_call(story):
+    story.services.declines.add("charge")
+    story.start(leave_a_task)
+    with pytest.raises(InvalidRequest, match=r"'charge' has failed after the method had returned.*loser of a race"):
+        story.place()
+    assert story.ended == 0
+
+
+def test_a_loser_that_keeps_failing_names_the_remedy_and_a_cancelled_one_delays_nothing(story):
+    def race(cancels):
+        async def version(order):
+            tasks = [asyncio.create_task(order.step(name)) for name in ("quick", "down")]
+            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            if cancels:
+                tasks[1].cancel()
+
+        return version
+
+    story.services.go_down("down")
+    story.start(race(cancels=False))
+    with pytest.raises(ConnectionError, match="loser of a race"):
+        story.place()
+    story.deploy(race(cancels=True))
+    story.resume()
+    assert (story.done, story.ended) == (["quick"], 1)
+
+
+def booking(story):
+    async def version(order):
+        async def book() -> None:
+            await has_failed.wait()
+            story.done.append("hotel")
+
+        async def hotel():
+            await order.node.step("hotel", book)
+            booked.append("hotel")
+            await order.step("breakfast")
+
+        has_failed = asyncio.Event()
+        booked = []
+        try:
+            await asyncio.gather(hotel(), order.step("charge"), order.sleep("nap", "1m"), order.step("ship", attempts=1))
+        except GaveUp:
+            has_failed.set()
+            await order.step("refund")
+            await order.sleep("pause", "1h")
+            await order.step(f"cancel {booked}")
+
+    return version
+
+
+def test_a_failed_gather_ends_its_running_steps_before_the_undo_and_tries_nothing_again(story):
+    story.services.go_down("charge", "ship")
+    helper = story.start(booking(story))
+    story.place()
+    assert story.done == ["hotel", "refund"]
+    story.services.repair()
+    helper.advance("1h")
+    assert (story.done, story.ended) == (["hotel", "refund", "cancel ['hotel']"], 1)
+
+
+def test_a_failed_gather_tries_nothing_after_the_method_has_returned(story):
+    async def version(order):
+        with contextlib.suppress(GaveUp):
+            await asyncio.gather(order.step("charge"), order.step("ship", attempts=1))
+
+    story.services.go_down("charge", "ship")
+    story.start(version)
+    story.place()
+    assert (story.done, story.ended) == ([], 1)
+
+
+def test_the_clean_up_of_an_orphan_outside_any_wait_is_replayed(story):
+    async def version(order):
+        async def hold():
+            try:
+                await asyncio.Event().wait()
+            except asyncio.CancelledError:
+                await order.step("release")
+                raise
+
+        task = asyncio.create_task(hold())
+        with contextlib.suppress(GaveUp):
+            await asyncio.gather(task, order.step("ship", attempts=1))
+        await order.step("refund")
+        await asyncio.wait([task])
+        await order.sleep("pause", "1h")
+
+    story.services.go_down("ship")
+    helper = story.start(version)
+    story.place()
+    helper.advance("1h")
+    assert (sorted(story.done), story.ended) == (["refund", "release"], 1)
+
+
+def test_a_method_may_await_the_tasks_of_its_failed_gather_again(story):
+    async def version(order):
+        async def hotel():
+            await has_failed.wait()
+            await order.step("hotel")
+
+        has_failed = asyncio.Event()
+        tasks = asyncio.create_task(hotel()), asyncio.create_task(order.step("ship", attempts=1))
+        with contextlib.suppress(GaveUp):
+            await asyncio.gather(*tasks)
+        has_failed.set()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        await order.step("undo")
+
+    story.services.go_down("ship")
+    story.start(version)
+    story.place()
+    assert story.done == ["hotel", "undo"]
+
+
+def test_a_call_whose_orphans_have_outlasted_its_undo_continues(story, monkeypatch):
+    story.services.go_down("ship")
+    helper = story.start(booking(story))
+    with monkeypatch.context() as earlier_version:
+        earlier_version.setattr(CallBranches, "stop_orphans", lambda _: None)
+        story.place()
+    helper.advance("1h")
+    assert (sorted(story.done), story.ended) == (["breakfast", "cancel ['hotel']", "charge", "hotel", "refund"], 1)
+
+
+async def within_timeout(wait):
+    async with asyncio.timeout(3600):
+        await wait
+
+
+LIMITS = {
+    "timeout": within_timeout,
+    "wait_for": lambda wait: asyncio.wait_for(wait, 3600),
+    "wait": lambda wait: asyncio.wait([asyncio.create_task(wait)], timeout=3600),
+    "gather": lambda wait: within_timeout(asyncio.gather(wait)),
+}
+
+
+@pytest.mark.parametrize("limit", LIMITS)
+def test_a_wait_under_a_timeout_of_asyncio_is_refused(story, limit):
+    story.start(lambda order: LIMITS[limit](order.wait_for("approval")))
+    with pytest.raises(InvalidRequest, match="the wait_for 'approval' under one of asyncio's timeouts"):
+        story.place()
+
+
+def test_a_timeout_beside_a_sleep_is_no_mistake(story):
+    async def version(order):
+        nap = asyncio.create_task(order.sleep("nap", "1h"))
+        await within_timeout(order.step("charge"))
+        await nap
+        await order.sleep("pause", "1h")
+
+    helper = story.start(version)
+    story.place()
+    helper.advance("2h")
+    assert story.ended == 1
+
+
+def test_a_call_that_already_waits_under_a_timeout_continues(story, monkeypatch):
+    story.start(lambda order: within_timeout(order.wait_for("approval")))
+    with monkeypatch.context() as earlier_version:
+        earlier_version.setattr(LoopTimeouts, "limits", lambda *_: False)
+        story.place()
+    story.signal("approval", True)
+    assert story.ended == 1
+
+
+def test_a_timeout_that_has_fired_before_an_outcome_does_so_in_each_replay(story):
+    decisions = []
+
+    async def version(order):
+        async def quote() -> None:
+            await has_decided.wait()
+
+        has_decided = asyncio.Event()
+        quoting = asyncio.create_task(order.node.step("quote", quote))
+        _, late = await asyncio.wait([quoting], timeout=0.05)
+        decisions.append(bool(late))
+        has_decided.set()
+        await quoting
+        await order.sleep("packing", "1h")
+
+    helper = story.start(version)
+    story.place()
+    helper.advance("1h")
+    assert (set(decisions), story.ended) == ({True}, 1)
+    assert len(decisions) > 1
+
+
+def test_the_timeout_of_a_class_is_no_mistake():
+    with contextlib.ExitStack() as stack:
+        story = Story(stack, is_async=True, is_alone=False, key="ada")
+        helper = story.start(lambda order: order.sleep("nap", "1h"), timeout=600)
+        story.place()
+        helper.advance("1h")
+        assert story.ended == 1
