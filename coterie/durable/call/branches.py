@@ -67,11 +67,6 @@ class CallBranches:
         self._remaining: float | None = None  # The seconds that are left of the class's timeout, while that is suspended.
         _Factory.install(self._loop)
 
-    @property
-    def has_tasks(self) -> bool:
-        """Whether a further task of the call has yet to end."""
-        return bool(self._added) and any(not task.done() for task in self._tasks)
-
     def add(self, task: asyncio.Task[Any]) -> None:
         if task not in self._tasks:
             self._added += 1

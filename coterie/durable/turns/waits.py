@@ -604,6 +604,15 @@ class Waits(RetriedWaits):
         self._review(wait)
         self.flush()
 
+    def replay_instead_of_commit(self) -> bool:
+        """Let a method that has returned run again with the same outcomes. Returns False if no step or ask is new."""
+        self._note_woken()
+        if not any(_has_effect(each.start) and not self._cursor.knows(each.id) for each in self._tracked.values()):
+            return False
+        self._bind()
+        self._end_for_replay()
+        return True
+
 
 def _has_effect(start: Beginning) -> bool:
     return not (isinstance(start, Guard) or (isinstance(start, NodeWaitStart) and start.is_timed))

@@ -146,7 +146,7 @@ def test_a_step_gives_up_in_a_task_that_has_been_cancelled_before(before):
 
     seen = []
     play(script)
-    assert seen == ["GaveUp"]
+    assert seen == ["GaveUp", "GaveUp"]  # The helper replays the call once.
 
 
 def test_the_timeout_of_a_class_is_a_timeout_after_a_task_group_has_failed():

@@ -165,10 +165,10 @@ def test_a_new_instance_finds_the_steps_and_ids_of_the_first_attempt(start: Any,
         order.tell(cls.place)
         assert len(calls) == 6
         assert helper.published == [("placed", 1), ("placed", 2)]
-    first, repeat, later = attempts
+    first, repeat, later, later_replay = attempts
     assert first[0] is not repeat[0]
     assert first[1:] == repeat[1:]
-    assert later[2] != first[2]
+    assert later_replay[2] == later[2] != first[2]
 
 
 @both_helpers
@@ -220,12 +220,12 @@ def test_a_coroutine_is_cancelled_when_it_loses_its_turn(start: Any, key: str | 
 
 
 @both_classes
-@pytest.mark.parametrize(("point", "runs"), [(Bank.add, 2), ("book", 1), (3, 1), (4, 2)])
-def test_each_ask_counts_once_whether_caller_or_callee_runs_again(cls: Any, key: str | None, point: Any, runs: int) -> None:
+@pytest.mark.parametrize(("point", "instances"), [(Bank.add, 2), ("book", 1), (3, 1), (4, 2)])
+def test_each_ask_counts_once_whether_caller_or_callee_runs_again(cls: Any, key: str | None, point: Any, instances: int) -> None:
     with together(cls, key) as (actors, order), actors.repeat_after(point):
         order.ask(cls.pay, False)
         assert actors.actor_named("bank", Bank).state() == 11
-    assert (calls, len(attempts)) == (["book", "book"], runs)
+    assert (calls, len(attempts), len(set(map(id, attempts)))) == (["book", "book"], 2, instances)
 
 
 @both_classes

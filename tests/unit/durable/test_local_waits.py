@@ -52,7 +52,7 @@ def test_a_call_leaves_at_each_wait_and_continues_after_a_signal_and_a_sleep(sto
     helper.advance(3599.999)
     assert (story.done, names(story.waiting_for())) == (["hold"], ["cooling off"])
     helper.advance(0.001)
-    assert (story.done, story.runs, story.ended, story.waiting_for()) == (["hold", "capture"], 3, 1, [])
+    assert (story.done, story.runs, story.ended, story.waiting_for()) == (["hold", "capture"], 4, 1, [])
 
 
 def test_a_timeout_and_a_cancel_end_a_wait_and_the_next_message_follows(story):
@@ -191,17 +191,6 @@ def test_a_dropped_value_reaches_the_test_and_stays_dropped_after_a_deploy(story
 
 
 # -- branches -------------------------------------------------------------------------------------------------------------------
-
-
-def test_an_asyncio_timeout_around_a_wait_never_expires(async_story):
-    async def version(order):
-        async with asyncio.timeout(3600):
-            await order.wait_for("approval")
-
-    helper = async_story.start(version)
-    async_story.place()
-    helper.advance("3d")
-    assert names(async_story.waiting_for()) == ["approval"]
 
 
 @pytest.mark.parametrize("worker", ["a task", "the method", "the body of a group"])

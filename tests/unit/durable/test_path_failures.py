@@ -64,7 +64,7 @@ def test_a_fallback_never_sees_an_unexpected_error(any_story):
     any_story.place()
     assert (any_story.done, any_story.tries["card"], any_story.ended) == (["reserve", "card", "ship"], 4, 1)
     # A coroutine retries in place, and a plain method leaves its thread for each pause.
-    assert any_story.runs == (1 if any_story.is_async else 4)
+    assert any_story.runs == (2 if any_story.is_async else 4)
 
 
 def test_a_step_that_keeps_failing_is_stuck_after_ten_tries(any_story):

@@ -34,13 +34,13 @@ def test_the_late_error_of_a_thread_that_has_lost_a_race_fails_nothing(story, er
 
     story.start(version)
     story.place()
-    assert (story.done, story.runs, story.ended) == (["pay", "mail"], 1, 1)
+    assert (story.done, story.runs, story.ended) == (["pay", "mail"], 2, 1)
 
 
 def test_a_cancelled_step_whose_clean_up_fails_does_not_run_after_the_refund(story):
-    async def version(order):
-        began = asyncio.Event()
+    began = asyncio.Event()
 
+    async def version(order):
         async def ship() -> None:
             if began.is_set():
                 story.services.call("ship")
@@ -52,7 +52,7 @@ def test_a_cancelled_step_whose_clean_up_fails_does_not_run_after_the_refund(sto
                 raise ConnectionResetError("closing the connection has failed") from None
 
         shipping = asyncio.create_task(order.node.step("ship", ship))
-        await began.wait()
+        await asyncio.create_task(began.wait())  # A replay finds the event set, but must let the task ask for its step too.
         shipping.cancel()
         await order.step("refund")
         await asyncio.wait([shipping])
@@ -135,7 +135,7 @@ def test_a_step_whose_task_group_keeps_failing_gives_up(story):
     story.start(version)
     story.services.go_down("ship")
     story.place()
-    assert (story.tries["ship"], story.done, story.runs) == (2, ["refund"], 1)
+    assert (story.tries["ship"], story.done, story.runs) == (2, ["refund"], 2)
 
 
 def test_the_timeout_of_a_socket_outside_steps_is_no_changed_path(story):
@@ -201,9 +201,9 @@ def test_a_step_that_has_finished_just_before_its_cancel_keeps_its_result(story)
 
 
 def test_a_cancel_reaches_a_task_that_the_function_of_a_step_has_just_returned(story):
-    async def version(order):
-        began, tasks = asyncio.Event(), []
+    began, tasks = asyncio.Event(), []
 
+    async def version(order):
         @functools.wraps(in_a_group(story, "ship"))
         def ship():
             began.set()
@@ -211,7 +211,7 @@ def test_a_cancel_reaches_a_task_that_the_function_of_a_step_has_just_returned(s
             return tasks[0]
 
         shipping = asyncio.create_task(order.node.step("ship", ship))
-        await began.wait()
+        await asyncio.create_task(began.wait())  # A replay finds the event set, but must let the task ask for its step too.
         shipping.cancel()
         await order.step("refund")
         assert tasks[0].cancelled()

@@ -14,7 +14,7 @@ import pydantic
 import pytest
 
 from coterie import AsyncClusterActor, ClusterActor, HandlerFailed, InvalidRequest, PathChanged
-from coterie.testing import LocalActor
+from coterie.testing import LocalActor, LocalActors
 
 paid: list[Any] = []
 down: list[Any] = []  # The bank takes the money of each of these once, and then loses its answer.
@@ -91,6 +91,40 @@ def test_an_input_that_keeps_changing_never_reaches_the_service_twice(method, ke
     with LocalActor(Careless, key=key) as order, pytest.raises(PathChanged, match=r"input 'who' of the step 'charge'.*self\.node\.uuid"):
         order.tell(method)
     assert len(paid) == 1
+
+
+@pytest.mark.parametrize("key", ["ada", None])
+def test_the_first_test_shows_an_input_that_keeps_changing(key):
+    with LocalActor(Careless, key=key) as order, pytest.raises(PathChanged, match="keeps changing"):
+        order.tell(Careless.by_place)
+    assert len(paid) == 1
+
+
+def test_the_first_test_shows_it_in_parallel_steps_after_a_sleep():
+    class Order(AsyncClusterActor[int]):
+        async def place(self) -> None:
+            await self.node.sleep("cooling off", "1h")
+            await asyncio.gather(self.node.step("mail", pay, "ada"), self.node.step("charge", pay, str(uuid4())))
+
+    with LocalActors() as actors:
+        actors.register(Order, name="order", each="key")
+        actors.actor_named("order", Order, key="ada").tell(Order.place)
+        with pytest.raises(PathChanged, match="'charge' keeps changing"):
+            actors.advance("1h")
+    assert len(paid) == 2
+
+
+def test_the_helpers_replay_each_message_with_steps_once():
+    def version(node):
+        paid.append("outside")
+        node.step("charge", pay, "ada")
+        node.step("mail", pay, "bob")
+
+    with run(version) as order:
+        order.tell("go")
+        order.tell("go")
+        assert order.state == 2
+    assert paid == ["outside", "ada", "bob", "outside"] * 2
 
 
 def test_a_call_does_not_commit_another_value_than_its_step_has_got():
