@@ -26,6 +26,7 @@ from coterie.actors.host_process import forks
 from coterie.actors.runtime import LightFuture, Ref, clock
 from coterie.actors.runtime.durations import Duration, seconds
 from coterie.proto.packing import pack
+from coterie.sdk.calls.actor_call import refuse_bypass
 from coterie.sdk.link import Link
 from coterie.sdk.link.batching import Combiner
 from coterie.state import checks, codec, commands
@@ -113,6 +114,8 @@ class Queue:
             expires: The time after which it is dropped if it still waits.
             pipeline: Return at once, and let this `Pipeline` send the message.
         """
+        if not id:
+            refuse_bypass("a queue's put", "self.node.enqueue with a task that puts the message")
         if run_after is not None and (not isinstance(run_after, datetime) or run_after.utcoffset() is None):
             raise InvalidRequest(f"run_after={run_after!r:.80}: give a datetime with a time zone")
         now = _milliseconds()

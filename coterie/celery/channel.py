@@ -25,6 +25,7 @@ from coterie.celery.options import Options, note_max_priority
 from coterie.celery.revokes import Revokes
 from coterie.cluster import Cluster
 from coterie.queues import Consumer, Message, Queue
+from coterie.sdk.calls.actor_call import refuse_bypass
 
 LOG: Final = logging.getLogger("coterie.celery")
 EVENTS: Final = "celeryev"  # the default of `event_exchange`
@@ -204,6 +205,7 @@ class Channel(virtual.Channel):
 
     def _publish(self, message: dict[str, Any], outgoing: Outgoing, exchange: str, routing_key: str, route: Route | None) -> None:
         if route is None:
+            refuse_bypass("a task of Celery", "self.node.enqueue with a task of coterie")
             continuing.call(lambda: self._route(outgoing, exchange, routing_key), outages.send)
         elif not route.fanout or exchange in (EVENTS, current_app.conf.event_exchange):  # a worker's loop sends replies and events
             live.post(self._cluster, route, outgoing.data)

@@ -25,7 +25,7 @@ def note_assignment(actor: object, name: str) -> None:
     """Note that a public attribute is about to be set. Raises InvalidRequest."""
     attributes = vars(actor)
     created = attributes.get(_CREATED, ())
-    if not _is_in_message(attributes.get("actor_inbox")):
+    if (call := _message_of(attributes.get("actor_inbox"))) is None:
         if name in created:
             created.remove(name)
         return
@@ -34,16 +34,17 @@ def note_assignment(actor: object, name: str) -> None:
     found = inspect.getattr_static(actor, name, ...)
     if inspect.isdatadescriptor(found) and not inspect.ismemberdescriptor(found):  # A property decides itself where its value goes.
         return
-    if found is not ...:
-        raise InvalidRequest(f"a message of {type(actor).__qualname__} assigns self.{name}, but only the state is stored; {_REMEDY}")
-    attributes.setdefault(_CREATED, set()).add(name)
+    if found is ...:
+        attributes.setdefault(_CREATED, set()).add(name)
+    else:
+        call.refuse(f"a message of {type(actor).__qualname__} assigns self.{name}, but only the state is stored; {_REMEDY}")
 
 
-def _is_in_message(inbox: object) -> bool:
+def _message_of(inbox: object) -> ActorCall | InsideStep | None:
     call = CURRENT_CALL.get()
-    if isinstance(call, InsideStep):
-        return call.inbox is inbox
-    return isinstance(call, ActorCall) and call.inbox is inbox and call.has_message and call.is_open
+    if isinstance(call, InsideStep) or (isinstance(call, ActorCall) and call.has_message and call.is_open):
+        return call if call.inbox is inbox else None
+    return None
 
 
 def drop_created(actor: object) -> None:
@@ -62,7 +63,7 @@ def check_missing(actor: object, name: str) -> None:
 
 
 def check_aliases(actor: object, names: Iterable[str]) -> None:
-    """Raise InvalidRequest if one of these attributes has a mutable part of the state."""
+    """Raise InvalidRequest if such an attribute has a mutable part of the state."""
     attributes = vars(actor)
     public = [name for name in names if name[0] != "_" and name not in FREE_NAMES]
     if kept := {id(part): name for name in public for part in _mutable_parts(attributes[name])}:

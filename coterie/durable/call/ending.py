@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 async def finish(call: ActorCall, result: object) -> object:
-    """Await a method's result, and then the work that it has left. Raises InvalidRequest."""
+    """Await a method's result, and then the work that it has left."""
     assert call.unawaited is not None
     try:
         if inspect.isawaitable(result):

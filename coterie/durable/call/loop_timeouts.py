@@ -1,4 +1,4 @@
-"""Follows asyncio's timeouts inside a call: `timeout`, `wait`, `wait_for` and the like.
+"""Follows asyncio's timeouts inside a call, such as `timeout` and `wait_for`.
 
 asyncio has no way to list the timers of a loop. So this module wraps `call_at` and `call_later` of each loop that runs a call.
 It leaves all other timers as they are.
@@ -42,7 +42,7 @@ class LoopTimeouts:
             )
 
     def limits(self, task: asyncio.Task[Any]) -> bool:
-        """Return whether a task, or one that awaits it, has a timeout that may still fire."""
+        """Return whether a task, or one that awaits it, has a pending timeout."""
         self._pending = {key: timer for key, timer in self._pending.items() if not timer[0].cancelled()}
         return bool(self._pending) and not chain_of(task).isdisjoint(owner for _, owner in self._pending.values())
 

@@ -1,4 +1,4 @@
-"""Finds the tasks that a failed `asyncio.gather` has left running, and cancels them.
+"""Finds and cancels the tasks that a failed `asyncio.gather` has left running.
 
 The turn chooses the moment, in `turns/failed_gather.py`. Only the event loop's thread uses this module.
 """
@@ -32,7 +32,7 @@ class Orphans:
         return bool(self._tasks) and any(each in self._tasks for each in chain_of(task))
 
     def search(self, tasks: Iterable[asyncio.Task[Any]], current: asyncio.Task[Any], is_settled: Callable[[], bool]) -> bool:
-        """Add the orphans that must end before `current` goes on. Returns whether there are new ones."""
+        """Add the orphans that must end before `current`. Returns whether any is new."""
         # An orphan's own wait stops no sibling, since the method may yet await them all again.
         own = {failed_gather_of(each) for each in chain_of(current)} - {None}
         gathers = {task: failed_gather_of(task) for task in tasks if task not in self._tasks and not task.cancelling()}

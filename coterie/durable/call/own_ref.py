@@ -1,4 +1,4 @@
-"""The `actor_ref` of a named actor, which refuses to let that actor wait for itself."""
+"""The `actor_ref` of a named actor, which keeps it from waiting for itself."""
 
 from __future__ import annotations
 

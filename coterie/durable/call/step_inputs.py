@@ -73,7 +73,7 @@ class StepInputs:
         return value
 
     def _take_variables(self, function: FunctionType, actor_class: type, copies: dict[int, Any] | None, given: set[str]) -> FunctionType:
-        """Note what a nested function has from the method, and return the function to run."""
+        """Note the method's variables in a function, and return the function to run."""
         code = function.__code__
         if (own := _own_variables(code, actor_class)) is None:
             return function

@@ -30,7 +30,7 @@ def must_be_awaited(method: F) -> F:
 
 
 class Unawaited:
-    """The coroutines of one call's waits that may not have begun. They are numbered from 1."""
+    """The coroutines of one call's waits that may not have begun, numbered from 1."""
 
     def __init__(self) -> None:
         self._created: dict[Any, tuple[int, object]] = {}  # Each coroutine has its number and its first argument.

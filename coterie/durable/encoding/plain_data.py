@@ -47,7 +47,7 @@ def fingerprint_of(value: object) -> bytes | None:
 
 
 def _canonical(value: Any) -> Any:
-    """Return a value as scalars, lists and dicts, in an order that no process changes."""
+    """Return a value as scalars, lists and dicts, in the same order in each process."""
     cls = type(value)
     if cls in SCALARS:
         return value
@@ -85,7 +85,7 @@ def _fields_of(cls: type) -> list[tuple[str, Default]] | None:
 
 
 def _is_left_out(value: object, default: Default) -> bool:
-    """Return whether a field has its default, or the time when its instance was created."""
+    """Return whether a field has its default, or the time of its creation."""
     cls = type(value)
     if default.factory is None:
         return cls is type(default.value) and (cls in SCALARS or cls is tuple or issubclass(cls, Enum)) and value == default.value

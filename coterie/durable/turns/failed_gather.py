@@ -1,4 +1,4 @@
-"""Decides when the tasks that a failed `gather` has left running are cancelled. Pure code.
+"""Decides when to cancel the tasks that a failed `gather` has left. Pure code.
 
 Their running steps end first, and nothing else begins meanwhile. So an undo follows all that it must undo, and nothing is tried after it.
 A replay cancels them where the stored path says so. A path of 0.11.0 never does, so there they end only after that path.

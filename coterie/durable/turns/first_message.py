@@ -261,7 +261,7 @@ class FirstMessage(Batching):
                 self._plan_retry(message)
 
     def _keep_outcomes(self, message: Message, error: BaseException) -> None:
-        """Leave a letter if a wait's error ends an ask after work that nothing has undone."""
+        """Leave a letter if a wait's error ends an ask whose work nothing has undone."""
         waits = self.message_waits
         if waits is None or not is_refusal(error) or waits.is_own_cancel(error) or not waits.was_surprised_by(error):
             return

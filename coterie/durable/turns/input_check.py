@@ -1,4 +1,4 @@
-"""Compares the inputs of a message's steps with those of earlier attempts. Pure code.
+"""Compares the inputs of steps with those of earlier attempts. Pure code.
 
 A deploy may change an input, such as a token. So a change passes if the very next replay repeats it. An input that changes again, or
 whose value has moved to another step, leaves the path. The verdict waits until the method has asked for all earlier waits, so one replay
@@ -32,7 +32,7 @@ class _Step(NamedTuple):
 
 
 class InputVerdict(NamedTuple):
-    """What follows from the inputs so far. Without `problem` and `must_replay`, they pass."""
+    """The inputs so far pass, unless `problem` or `must_replay` is set."""
 
     changes: InputChanges | None = None  # The journal must store this, if it is set.
     must_replay: bool = False
@@ -66,10 +66,9 @@ class InputCheck:
         """
         digests = {name: blake2b(self._salt + each, digest_size=DIGEST_BYTES).digest() for name, each in fingerprints.items()}
         cursor = self._cursor
-        if not cursor.knows(wait):
-            if self._lost or cursor.owes_waits:
-                self._gained |= {(name, each): _Step(wait, step) for name, each in digests.items() if fingerprints[name] not in _COMMON}
-                self.is_due = True
+        if not cursor.knows(wait) and (self._lost or cursor.owes_waits):
+            self._gained |= {(name, each): _Step(wait, step) for name, each in digests.items() if fingerprints[name] not in _COMMON}
+            self.is_due = True
         if cursor.is_new(wait):  # That includes a waived step, for which an operator has accepted any inputs.
             return pack(digests)
         if (entry := cursor.entries.get(wait)) is None or not entry.digest:  # The steps of earlier versions have no digests.

@@ -14,7 +14,7 @@ from coterie.state.durable.messages import Output
 
 
 class TrackedPhase(IntEnum):  # Phases are keys of dicts, and an `Enum` computes its hash in Python.
-    """Where an ask or a step stands. A failed try leads back from PAUSED or POSTPONED."""
+    """Where a wait stands. A failed try leads back from PAUSED or POSTPONED."""
 
     HELD = auto()  # The wait has no outcome, and runs once the method has asked for the whole path.
     PARKED = auto()  # An earlier attempt has stopped the wait. It never runs, and the method must stop it again.
@@ -88,6 +88,11 @@ class Tracked:
     def stored_end(self) -> float:
         """The end of a timeout or a postponement, which must outlast the attempt."""
         return self.postponed_until if self.phase is TrackedPhase.POSTPONED else self.expires_at
+
+    def is_due_for_try(self, now: float) -> bool:
+        if self.phase is TrackedPhase.PAUSED:
+            return now >= self.retry_at
+        return self.phase is TrackedPhase.POSTPONED and now >= self.postponed_until
 
     @property
     def next_time(self) -> float:

@@ -262,9 +262,7 @@ class RetriedWaits(LeavingWaits):
                 self._turn.explain_timeout(wait.start, partial(self._take_explanation, wait, wait.owes_timeout))
             else:
                 self._time_out(wait, wait.owes_timeout)
-        elif wait.phase is TrackedPhase.PAUSED and now >= wait.retry_at:
-            self._move(wait, TrackedPhase.HELD)
-        elif wait.phase is TrackedPhase.POSTPONED and now >= wait.postponed_until:
+        elif wait.is_due_for_try(now):
             self._move(wait, TrackedPhase.HELD)
 
     def _take_explanation(self, wait: Tracked, error: BaseException, explained: BaseException | None) -> None:

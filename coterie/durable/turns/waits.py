@@ -124,7 +124,7 @@ class Waits(RetriedWaits):
         return any(each.outcome is error and each.interruption is MarkKind.CANCELLED for each in list(self._tracked.values()))
 
     def was_surprised_by(self, error: BaseException) -> bool:
-        """Return whether the method has passed on a wait's error, and has begun nothing since."""
+        """Return whether the method has passed on a wait's error without further work."""
         waits = self._tracked.values()
         failed = [each for each in waits if any(each.outcome is part for part in ungrouped(error))]
         return any(not any(later.has_begun for later in islice(waits, each.earlier_waits, None)) for each in failed)
@@ -605,7 +605,7 @@ class Waits(RetriedWaits):
         self.flush()
 
     def replay_instead_of_commit(self) -> bool:
-        """Let a method that has returned run again with the same outcomes. Returns False if no step or ask is new."""
+        """Let a finished method run again, and return True, if a step or ask is new."""
         self._note_woken()
         if not any(_has_effect(each.start) and not self._cursor.knows(each.id) for each in self._tracked.values()):
             return False

@@ -9,7 +9,6 @@ from contextvars import ContextVar
 from functools import lru_cache
 from typing import Final, Protocol
 
-from coterie.actors.errors import InvalidRequest
 from coterie.transport.logs import Log
 
 LOG: Final = Log("coterie.actors")
@@ -31,6 +30,9 @@ class InProgress(Protocol):
     def note_lock(self, lock: object) -> None:
         """Note a lock that the running code requests."""
 
+    def refuse(self, problem: str) -> None:
+        """Fail the attempt, even if the running code catches the error."""
+
 
 CURRENT_CALL: Final[ContextVar[InProgress | None]] = ContextVar("coterie_actor_call", default=None)
 _warned: Final[set[tuple[str, str]]] = set()
@@ -51,9 +53,9 @@ def warn_of_late_change(actor_class: type) -> None:
 def refuse_bypass(what: str, remedy: str) -> None:
     """Raise InvalidRequest if the method of a message sends `what` past `self.node`."""
     if (call := CURRENT_CALL.get()) is not None and call.is_in_method:
-        raise InvalidRequest(
+        call.refuse(
             f"{call.actor_class.__qualname__} uses {what}, which acts at once, and again whenever its message runs again; "
-            f"use {remedy}, send it in a step, or give it an id that is the same in each attempt"
+            f"use {remedy}, or send it inside the function of a step that returns plain data"
         )
 
 

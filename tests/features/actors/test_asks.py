@@ -102,14 +102,17 @@ def inner(name, key):
 @pytest.mark.smoke
 def test_an_ask_commits_by_itself_and_a_tell_with_its_caller(start, inner):
     def script(actor):
-        inner(actor, "stock").tell(Stock.take, "told")
+        inner(actor, "other").tell(Stock.take, "told")
         assert inner(actor, "stock").ask(Stock.take, "asked") == 1
         inner(actor, "stock").ask(Stock.take_once_filled, "book")
 
     stock = start(Stock, "stock")
+    other = start(Stock, "other")
     with pytest.raises(SoldOut, match="book"):
         start(Script, "cart", script).ask(Script.play)
     assert stock.state() == Counter(asked=1)
+    other.ask(Stock.take, "later")
+    assert other.state() == Counter(later=1)
 
 
 def test_a_retry_gets_the_first_outcomes(start, inner):

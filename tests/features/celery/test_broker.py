@@ -23,12 +23,12 @@ from click.testing import CliRunner
 from kombu import Connection, Exchange, Queue
 from kombu.exceptions import OperationalError
 
-from coterie import Cluster, Indeterminate, PayloadTooLarge, adapters, queues, stores
+from coterie import Cluster, ClusterActor, Indeterminate, InvalidRequest, PayloadTooLarge, adapters, queues, stores
 from coterie.celery import continuing, process
 from coterie.cluster import connector_of
 from coterie.entry_points import celery_command as command
 from coterie.taskqueue.tasks.queues.receiver import Receiver
-from coterie.testing import LocalCluster
+from coterie.testing import LocalActor, LocalCluster
 from coterie.transport.secret import new_secret
 from tests.support.celery.world import Shop
 from tests.support.clients import entry_of
@@ -500,6 +500,22 @@ def test_results_for_rpc_take_no_room_from_tasks(shop, cluster):
     assert not [row.name for row in cluster.status().tasks if f"{shop.name}/" in row.name]
     assert app.AsyncResult("unread").get(timeout=TIMEOUT) == 42
     assert celery.Celery(broker="memory://", backend="rpc://", set_as_current=False).backend.as_uri() == "rpc://"
+
+
+def test_an_actor_sends_a_task_only_inside_a_step(shop, cluster):
+    class Order(ClusterActor[None]):
+        def careless(self, way: str) -> None:
+            shop.app.send_task("measure") if way == "task" else cluster.queue("payouts").put(b"500")
+
+        def careful(self) -> None:
+            self.node.step("send", lambda: shop.app.send_task("measure").id)
+
+    with LocalActor(Order) as order:
+        for way in "task", "put":
+            with pytest.raises(InvalidRequest, match="again whenever its message runs again"):
+                order.ask(Order.careless, way)
+        order.ask(Order.careful)
+    assert (shop.counts(), cluster.queue("payouts").length()) == ({"waiting": 1}, 0)
 
 
 def test_rpc_gives_a_reused_id_its_new_result(shop):

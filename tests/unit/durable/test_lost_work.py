@@ -1,11 +1,12 @@
 """A call raises where it would lose data, or where a wait would overtake its tells."""
 
+import contextlib
 from dataclasses import dataclass, field
 from typing import ClassVar, Final
 
 import pytest
 
-from coterie import AsyncClusterActor, ClusterActor, InvalidRequest
+from coterie import AsyncClusterActor, Cluster, ClusterActor, InvalidRequest, Publish
 from coterie.durable.call import call
 from coterie.testing import LocalActor
 from tests.unit.durable.stories import TOGETHER, Courier, result_of, stories
@@ -45,6 +46,16 @@ def test_a_wait_that_would_overtake_a_tell_keeps_its_message_until_a_deploy(stor
     story.deploy(careful)
     story.resume()
     assert (story.done, story.ended) == (["hold", "asked", "told"], 1)
+
+
+def test_a_wait_for_does_not_overtake_a_record():
+    class Order(ClusterActor[None]):
+        def place(self) -> None:
+            self.node.tell(Publish("approvals", b"ada"))
+            self.node.wait_for("approval", bool, timeout=None)
+
+    with LocalActor(Order) as order, pytest.raises(InvalidRequest, match="after a tell"):
+        order.tell(Order.place)
 
 
 def test_steps_and_sleeps_may_follow_a_tell(story):
@@ -109,6 +120,46 @@ def test_a_message_reassigns_only_the_state_private_names_and_properties(base):
         for name in "of_class", "of_hook":
             with pytest.raises(InvalidRequest, match=f"assigns self.{name}, but only the state is stored"):
                 counter.ask(Counter.add, name)
+
+
+@pytest.mark.parametrize("mistake", ["enqueue", "assign"])
+@pytest.mark.parametrize("has_undo", [False, True])
+def test_a_method_that_swallows_a_refusal_neither_commits_nor_undoes(mistake, has_undo):
+    undone = []
+    payout = Cluster.from_env().task(name="payout")(lambda: None)
+
+    class Shop(ClusterActor[int]):
+        count = 0
+
+        def sell(self) -> None:
+            self.state += 500
+            with contextlib.suppress(Exception):
+                payout.enqueue() if mistake == "enqueue" else setattr(self, "count", 1)
+            if has_undo:
+                self.node.step("refund", undone.append, 500)
+
+    with LocalActor(Shop) as shop:
+        with pytest.raises(InvalidRequest, match=r"own enqueue|assigns self\.count"):
+            shop.ask(Shop.sell)
+        assert (shop.state, undone) == (0, [])
+
+
+def test_a_step_that_assigns_an_attribute_runs_once_and_waits_for_the_operator():
+    charges = []
+
+    class Order(ClusterActor[int]):
+        receipt = ""
+
+        def _charge(self) -> None:
+            charges.append(500)
+            self.receipt = "r-1"
+
+        def pay(self) -> None:
+            self.node.step("charge", self._charge)
+
+    with LocalActor(Order) as order, pytest.raises(InvalidRequest, match=r"'charge' has run, but .* assigns self\.receipt"):
+        order.tell(Order.pay)
+    assert charges == [500]
 
 
 def test_an_attribute_of_a_message_lasts_for_its_attempt():

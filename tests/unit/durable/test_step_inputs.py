@@ -72,7 +72,8 @@ class Careless(ClusterActor[int]):
         self.node.step("charge", lambda: pay(who))
 
     def by_default(self) -> None:
-        self.node.step("charge", lambda who=str(uuid4()): pay(who))
+        key = str(uuid4())
+        self.node.step("charge", lambda who=key: pay(who))
 
     def by_field(self) -> None:
         self.node.step("charge", pay, {"requests": [Request(str(uuid4()))]})

@@ -40,7 +40,7 @@ def warn_of_shared_attributes(shape: Shape) -> None:
 
 
 def shared_attributes(cls: type) -> Iterator[tuple[type, str]]:
-    """Yield the mutable class attributes that are no fields or constants, with their owners."""
+    """Yield the owner and name of each class attribute that instances could change."""
     skipped = set(keys_of(cls) if has_fields(cls) else ())
     for base in cls.__mro__:
         skipped.update(name for name, hint in written_annotations(base).items() if _CONSTANT.search(str(hint)))
