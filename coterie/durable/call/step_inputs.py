@@ -10,6 +10,7 @@ import contextlib
 import copy
 import inspect
 from functools import lru_cache, partial
+from itertools import islice
 from types import CellType, CodeType, FunctionType, MethodType
 from typing import Any, Final
 
@@ -30,13 +31,15 @@ class StepInputs:
     Attributes:
         call: The function to run.
         fingerprints: By the names of the inputs. An argument without a name has its place, as in "#1".
+            The parts of an input follow, as in "people[0]", so that a value can't move unseen inside a batch.
     """
 
-    __slots__ = ("_cells", "_mutable", "call", "fingerprints")
+    __slots__ = ("_cells", "_mutable", "_parts", "call", "fingerprints")
 
     def __init__(self, call: partial[Any], actor_class: type, is_shared: bool) -> None:
         self.call = call
         self.fingerprints: dict[str, bytes] = {}
+        self._parts: dict[str, bytes] = {}
         # These hold the inputs that the function could change, each with its fingerprint.
         self._mutable: list[tuple[str, object, bytes]] = []
         self._cells: list[tuple[str, CellType, bytes]] = []
@@ -56,11 +59,17 @@ class StepInputs:
             function = self._take_variables(function, actor_class, copies, {*names[: len(args)], *kwargs})
         if is_shared:
             self.call = partial(function, *args, **kwargs)
+        if self._parts:
+            self.fingerprints.update(islice(self._parts.items(), MAX_INPUTS - len(self.fingerprints)))
 
     def _note(self, name: str, value: object) -> bytes | None:
-        fingerprint = fingerprint_of(value)
+        parts: list[bytes] = []
+        fingerprint = fingerprint_of(value, parts)
         if fingerprint is not None and len(self.fingerprints) < MAX_INPUTS and name.isprintable():
-            self.fingerprints.setdefault(name[:MAX_NAME], fingerprint)
+            name = name[:MAX_NAME]
+            self.fingerprints.setdefault(name, fingerprint)
+            for place, each in enumerate(parts):
+                self._parts.setdefault(f"{name}[{place}]", each)
         return fingerprint
 
     def _take(self, name: str, value: object, copies: dict[int, Any] | None) -> object:
@@ -94,6 +103,11 @@ class StepInputs:
         twin.__dict__ = function.__dict__
         return twin
 
+    def forget_values(self) -> None:
+        """Let `find_change` report nothing."""
+        self._mutable.clear()
+        self._cells.clear()
+
     def find_change(self) -> str:
         """Return the name of an input that the function has changed, or ""."""
         # A value that is no longer plain has changed too, as when a library has added its own kind of id.
@@ -125,7 +139,8 @@ def _own_variables(code: CodeType, actor_class: type) -> tuple[str, ...] | None:
     """
     for base in actor_class.__mro__:
         for attribute in vars(base).values():
-            method = inspect.unwrap(attribute) if isinstance(attribute, FunctionType | staticmethod | classmethod) else None
+            function = attribute.__func__ if isinstance(attribute, staticmethod | classmethod) else attribute
+            method = inspect.unwrap(function) if isinstance(function, FunctionType) else None
             if isinstance(method, FunctionType) and code.co_qualname.startswith(method.__code__.co_qualname + ".<locals>."):
                 return tuple(name for name in code.co_freevars if name not in method.__code__.co_freevars)
     return None

@@ -169,7 +169,8 @@ class InputChanges(msgspec.Struct, array_like=True, frozen=True):
     """The inputs of a message's steps that differ from their stored digests."""
 
     digests: Annotated[dict[Text, Ticket], Meta(max_length=MAX_CHANGES)] = {}  # Each name has one digest of its values in all those steps.
-    is_confirmed: bool = True  # Whether two replays in a row have had these values.
+    is_confirmed: bool = True  # False while the very next replay must have these values too.
+    erratic: Annotated[list[Text], Meta(max_length=MAX_CHANGES)] = []  # The names of the inputs that have kept changing.
 
 
 class PathNote(msgspec.Struct, array_like=True):

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import threading
+from collections import defaultdict
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import partial
@@ -15,6 +17,7 @@ import pytest
 
 from coterie import AsyncClusterActor, ClusterActor, HandlerFailed, InvalidRequest, PathChanged
 from coterie.testing import LocalActor, LocalActors
+from tests.support.waiting import TIMEOUT
 
 paid: list[Any] = []
 down: list[Any] = []  # The bank takes the money of each of these once, and then loses its answer.
@@ -187,6 +190,113 @@ def test_a_value_that_moves_to_another_step_stops_the_call(staff, further):
             with pytest.raises(PathChanged, match=r"input 'who' of the step 'pay \d' has the value that the step 'pay \d' had.*sorted"):
                 order.advance(seconds)
         assert (order.state, paid) == (0, ["a", "b", *further])
+
+
+@pytest.mark.parametrize("wrap", [lambda number, who: {"line": number, "who": who}, lambda n, who: Request(who, [str(n)])])
+def test_a_value_that_moves_inside_a_batch_or_a_line_stops_the_call(wrap):
+    def version(node):
+        for number, who in enumerate(world["staff"]):
+            node.step(f"pay {number}", pay, wrap(number, who))
+            node.sleep("pause", "1h")
+
+    world["staff"] = "ab"
+    with run(version) as order:
+        order.tell("go")
+        world["staff"] = "ba"
+        with pytest.raises(PathChanged, match="has the value that the step 'pay 0' had"):
+            order.advance("1h")
+    assert len(paid) == 1
+
+
+def test_a_batch_that_is_cut_in_another_place_stops_the_call():
+    def version(node):
+        node.step("pay 0", pay, list(world["staff"][:2]))
+        node.sleep("pause", "1h")
+        node.step("pay 1", pay, list(world["staff"][2:]))
+
+    world["staff"] = "abcd"
+    with run(version) as order:
+        order.tell("go")
+        world["staff"] = "acdb"
+        with pytest.raises(PathChanged, match="has the value that the step 'pay 0' had"):
+            order.advance("1h")
+    assert paid == [["a", "b"]]
+
+
+def test_a_deploy_may_put_a_prompt_before_the_messages_of_numbered_steps():
+    def version(node):
+        for number in range(1, 4):
+            node.step(f"ask {number}", pay, [*world["prompt"], *"abc"[:number]])
+            node.sleep("pause", "1h")
+
+    world["prompt"] = ""
+    with run(version) as order:
+        order.tell("go")
+        order.advance("1h")
+        world["prompt"] = "p"
+        order.advance("2h")
+    assert (order.state, paid) == (1, [["a"], ["a", "b"], ["p", "a", "b", "c"]])
+
+
+def test_a_deploy_may_change_a_constant_that_a_later_step_keeps():
+    def version(node):
+        node.step("charge", pay, "a", token=world["token"])
+        node.sleep("pause", "1h")
+        node.step("mail", pay, "b", token="shared")
+
+    world["token"] = "shared"
+    with run(version) as order:
+        order.tell("go")
+        world["token"] = "own"
+        order.advance("1h")
+    assert paid == ["a", "b"]
+
+
+@pytest.mark.parametrize("is_answer_lost", [True, False])
+def test_a_mended_key_needs_the_operator_only_if_its_step_would_run_again(is_answer_lost):
+    def version(node):
+        node.step("charge", pay, world.get("key") or str(uuid4()))
+
+    down.extend(["anybody"] * is_answer_lost)
+    with run(version) as order:
+        with pytest.raises(PathChanged, match="keeps changing"):
+            order.tell("go")
+        world["key"] = "order-7"
+        for _ in range(3):
+            with pytest.raises(PathChanged, match="may have had its effect") if is_answer_lost else contextlib.nullcontext():
+                order.advance(0)
+        assert (order.state, len(paid)) == (int(not is_answer_lost), 1)
+
+
+def test_a_step_may_read_a_missing_key_of_a_defaultdict():
+    with run(lambda node: node.step("price", lambda prices: prices["ink"], defaultdict(int, pen=5))) as order:
+        order.tell("go")
+        assert order.state == 1
+
+
+def test_a_step_that_outlasts_its_timeout_is_not_blamed_for_the_change_of_the_method():
+    is_late = threading.Event()
+    threads = []
+
+    def charge(order: dict[str, str]) -> None:
+        threads.append(threading.current_thread())
+        is_late.wait(TIMEOUT)
+
+    class Order(AsyncClusterActor[int]):
+        async def place(self) -> None:
+            order = {"status": "new"}
+            try:
+                async with asyncio.timeout(None if threads else 0.01):
+                    await self.node.step("charge", charge, order)
+            except TimeoutError:
+                order["status"] = "late"
+                is_late.set()
+                raise
+            self.state = 1
+
+    with LocalActor(Order) as order:
+        order.tell(Order.place)
+        assert (order.state, len(threads)) == (1, 1)
 
 
 def test_a_step_remembers_each_value_with_which_it_has_run():
