@@ -54,11 +54,12 @@ PROCESS_HEADER: Final = "\x1fop"  # the process that has sent a message
 CALLER_HEADER: Final = "\x1foa"  # the JSON of the `Sender`, if that is an actor
 # The JSON of an actor's message or reply with type tags. It is "" if the data of a reply already is that JSON. 0.11.0 doesn't hide it.
 EXACT_HEADER: Final = "coterie-exact"
+UNSET_HEADER: Final = "coterie-unset"  # This header names the unset fields of the models in a message. 0.11.0 doesn't hide it.
 _OF_HISTORY: Final = (MESSAGE_ID_HEADER, PROCESS_HEADER, CALLER_HEADER)
 _OF_TICKS: Final = (REACHED_HEADER, SHIFT_HEADER, CRON_HEADER, PLAN_HEADER, UNPLANNED_HEADER, RUNG_HEADER)
 HIDDEN_HEADERS: Final = frozenset(
     (*_OF_TICKS, *_OF_HISTORY, CLASS_HEADER, ORDER_HEADER, KEY_HEADER, TIMER_HEADER, NUMBER_HEADER, ERASES_HEADER, BUDGET_HEADER)
-) | {EXACT_HEADER}
+) | {EXACT_HEADER, UNSET_HEADER}
 IDENTITY_HEADER: Final = "dead-letter-identity"  # of an actor's message that runs again. A requeue publishes it, so it isn't hidden
 
 EntryKind = Literal["batch", "roster", "topics", "unknown"]

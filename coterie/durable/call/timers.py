@@ -17,7 +17,7 @@ from coterie.actors.runtime.durations import LONGEST, Duration, seconds
 from coterie.durable.call.call import Keeper
 from coterie.durable.encoding.digests import digest_of
 from coterie.durable.encoding.incoming import MessageReader
-from coterie.durable.encoding.methods import MethodCall, encode_content, whole_content
+from coterie.durable.encoding.methods import MethodCall, encode_content
 from coterie.durable.hints import P
 from coterie.durable.turns.calendar import first_plan
 from coterie.proto.packing import pack
@@ -77,7 +77,7 @@ class Timers:
             raise InvalidRequest(f"the timer {text!r} has tz={tz!r:.80}, which is only for cron=…; leave it out")
         given = _content(text, message, args, kwargs)
         sent = encode_content(self._reader.cls, given)
-        data, headers = whole_content(self._reader.cls, given, sent)
+        data, headers = sent.without_details()  # Digests are stored, so they hash the form that 0.11.0 sends.
         try:
             content = self._reader.read(data, headers).content
         except RejectRecord as error:

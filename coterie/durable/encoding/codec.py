@@ -8,7 +8,7 @@ from functools import cache, lru_cache, partial
 from typing import Any, Final, NamedTuple
 
 from coterie.actors.errors import InvalidRequest, PayloadTooLarge, UndecodablePayload
-from coterie.proto.record_batch import CLASS_HEADER, EXACT_HEADER
+from coterie.proto.record_batch import CLASS_HEADER, EXACT_HEADER, UNSET_HEADER
 from coterie.sdk import payloads
 from coterie.sdk.payloads import renames
 from coterie.sdk.payloads.exact import ExactCodec
@@ -16,6 +16,7 @@ from coterie.sdk.payloads.exact.differences import Differences
 from coterie.sdk.payloads.exact.tags import lost_paths
 from coterie.sdk.payloads.reading import read_json
 from coterie.sdk.payloads.shapes import Shape, has_fields
+from coterie.sdk.payloads.unset import mark_unset
 from coterie.sdk.payloads.writing import write
 from coterie.state.durable.messages import MAX_DATA, label_in
 
@@ -31,6 +32,11 @@ ANY_JSON: Final = payloads.decoder()
 class Encoded(NamedTuple):
     data: bytes
     headers: dict[str, str] | None
+
+    def without_details(self) -> Encoded:
+        """Return a message without the headers for its time zones and its unset fields."""
+        kept = {name: text for name, text in (self.headers or {}).items() if name not in (EXACT_HEADER, UNSET_HEADER)}
+        return Encoded(self.data, kept or None)
 
 
 def _name_of(value: object) -> str:
@@ -52,7 +58,7 @@ def _encoder(cls: type) -> Callable[[object], bytes]:
 
 
 def encode_message(value: object) -> Encoded:
-    """Encode a message with all its fields. Raises InvalidRequest or PayloadTooLarge."""
+    """Encode a message without its details. Raises InvalidRequest or PayloadTooLarge."""
     name = _name_of(value)
     cls: type = type(value)
     return Encoded(limited("message", _encoder(cls)(value)), {CLASS_HEADER: name} if name else None)
@@ -134,12 +140,19 @@ class Classes:
     def decode(self, data: bytes, headers: dict[str, str] | None, from_topic: bool = False) -> Any:
         """Return a value as the class that was sent. Raises UndecodablePayload."""
         name = label_in(headers)
-        value = renames.read(self._shape_for(name), partial(self._decode_named, name, from_topic), data, is_lenient=not name)
-        exact = headers.get(EXACT_HEADER) if headers and not from_topic else None
-        return self._with_details(name, value, exact.encode()) if exact and self._members else value
+        details = headers if headers and not from_topic else {}
+        unset = details.get(UNSET_HEADER, "")  # Only a message that was written from instances has this header.
+        shape, decode = self._shape_for(name), partial(self._decode_named, name, from_topic)
+        value = renames.read(shape, decode, data, is_lenient=not name)
+        if unset and not name and not has_fields(type(value)):  # A dict that is read as a class stays lenient, since its keys had no class.
+            renames.refuse_renamed(shape, decode, renames.with_current_fields(shape, data), value)
+        if (exact := details.get(EXACT_HEADER)) and self._members:
+            value = self._with_zones(name, value, exact.encode())
+        mark_unset(value, unset)
+        return value
 
-    def _with_details(self, name: str, value: object, exact: bytes) -> object:
-        """Read a message again with its time zones and unset fields, if those fit."""
+    def _with_zones(self, name: str, value: object, exact: bytes) -> object:
+        """Read a message again with its time zones, if those fit."""
         with contextlib.suppress(InvalidRequest, UndecodablePayload):
             codec = _exact_codec(self._shape_for(name))
             detailed = renames.read(codec.shape, codec.decode, exact, is_lenient=True)

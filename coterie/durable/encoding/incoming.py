@@ -9,7 +9,7 @@ import pykka
 from coterie.actors.errors import InvalidRequest, UndecodablePayload
 from coterie.durable.encoding.codec import Classes
 from coterie.durable.encoding.failures import unfit
-from coterie.durable.encoding.methods import MethodCall, method_named
+from coterie.durable.encoding.methods import method_named
 from coterie.state.durable.messages import method_in
 
 
@@ -44,7 +44,7 @@ class MessageReader(NamedTuple):
                 return Incoming(value, self.replies if asks else None, self.messages.unknown_fields(data, headers, value))
             unknown: set[str] = set()
             method = method_named(self.cls, called)
-            call = MethodCall(method.function, *method.arguments.decode(data, unknown))
+            call = method.decode(data, headers, unknown)
         except (UndecodablePayload, InvalidRequest) as error:
             raise unfit(f"the message doesn't fit {self.cls.__name__}: {error}") from None
         return Incoming(call, method.replies if asks else None, tuple(sorted(unknown)))

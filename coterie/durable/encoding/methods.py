@@ -12,11 +12,12 @@ import pykka
 
 from coterie.actors.errors import InvalidRequest
 from coterie.durable.encoding.codec import Classes, Encoded, encode_message, limited
-from coterie.durable.encoding.exact_messages import as_sent
-from coterie.proto.record_batch import CLASS_HEADER
+from coterie.durable.encoding.exact_messages import as_sent, with_details
+from coterie.proto.record_batch import CLASS_HEADER, UNSET_HEADER
 from coterie.sdk.calls.annotations import RESULT, Annotations
 from coterie.sdk.payloads import renames
 from coterie.sdk.payloads.exact import ExactCodec
+from coterie.sdk.payloads.unset import mark_unset, unset_fields
 from coterie.state.durable.messages import METHOD
 from coterie.taskqueue.tasks.task_codec import TaskCodec, _Codec
 
@@ -61,11 +62,6 @@ class Method:
         self.arguments = _Arguments(self._label, self._bound, {}, noun="method")
 
     @cached_property
-    def whole_arguments(self) -> _Arguments:
-        """The codec that also writes the unset fields of models."""
-        return _Arguments(self._label, self._bound, {}, noun="method", omits_unset=False)
-
-    @cached_property
     def replies(self) -> Classes:
         """The types of its results. Raises InvalidRequest."""
         hint = Annotations(self._bound, {}).resolve(RESULT)
@@ -74,12 +70,21 @@ class Method:
     def encode(self, call: MethodCall) -> Encoded:
         """Raises TypeError, InvalidRequest or PayloadTooLarge, as `Task.enqueue` does."""
         try:
-            data = self.arguments.encode(call.args, call.kwargs)
+            data = self.arguments.encode_values(call.args, call.kwargs)
         except TypeError as error:
             if option := next((name for name in _OPTIONS if name in call.kwargs), ""):
                 raise TypeError(f"{error}; for the option of the call, write address.using({option}=…)") from None
             raise
-        return Encoded(limited("call", data), {CLASS_HEADER: self.name + METHOD})
+        unset = unset_fields(self.arguments.by_parameter(call.args, call.kwargs))
+        encoded = Encoded(limited("call", data), {CLASS_HEADER: self.name + METHOD})
+        return with_details(encoded, {UNSET_HEADER: unset}, f"a call of {self._label}") if unset else encoded
+
+    def decode(self, data: bytes, headers: dict[str, str] | None, unknown: set[str]) -> MethodCall:
+        """Like `TaskCodec.decode`. Raises UndecodablePayload."""
+        args, kwargs = self.arguments.decode(data, unknown)
+        if headers and (unset := headers.get(UNSET_HEADER)):
+            mark_unset(self.arguments.by_parameter(args, kwargs), unset)
+        return MethodCall(self.function, args, kwargs)
 
 
 def check_handler(cls: type, function: Callable[..., object]) -> None:
@@ -156,17 +161,3 @@ def read_call(args: tuple[object, ...], kwargs: dict[str, object], allowed: tupl
 def encode_content(cls: type | None, content: object) -> Encoded:
     """Encode a message or a `MethodCall` for an actor of this class."""
     return method_of(cls, content.method).encode(content) if isinstance(content, MethodCall) else as_sent(content, encode_message(content))
-
-
-def whole_content(cls: type | None, content: object, sent: Encoded) -> Encoded:
-    """Encode a message or a call with all fields, and without the header of zones.
-
-    The ids of asks and the digests of timers are stored, so they hash this form, which is that of 0.11.0.
-
-    Args:
-        sent: The result of `encode_content`.
-    """
-    if not isinstance(content, MethodCall):
-        return encode_message(content)
-    method = method_of(cls, content.method)
-    return sent._replace(data=method.whole_arguments.encode(content.args, content.kwargs)) if method.arguments.has_omitted else sent

@@ -13,9 +13,8 @@ from coterie.actors.messages import Publish, PublishMany
 from coterie.actors.messages.fields import as_id, is_one_record
 from coterie.actors.replication.publish_checks import check_name, check_topic, enriched, too_large
 from coterie.actors.tracing import current_context, headers_of
-from coterie.durable.encoding.codec import Encoded
 from coterie.durable.encoding.digests import digest_of
-from coterie.durable.encoding.methods import encode_content, whole_content
+from coterie.durable.encoding.methods import encode_content
 from coterie.durable.encoding.names import check_actor_name
 from coterie.proto.dead_letter import PARTIAL, letter_headers
 from coterie.proto.record_batch import CLASS_HEADER, KEY_HEADER, MAX_NAME, ORIGIN_HEADER
@@ -68,8 +67,7 @@ def mail_of(
 def ask_of(sent: Tell) -> Ask:
     """Encode an ask, whose turn gives it an id. Raises as `mail_of` does."""
     mail = mail_of(check_actor_name(sent.name), sent.message, sent.message_id, sent.cls, sent.key)
-    whole = whole_content(sent.cls, sent.message, Encoded(mail.data, mail.headers))
-    return Ask(b"", "", 0, digest_of(sent.message, whole.data), sent.name, mail)
+    return Ask(b"", "", 0, digest_of(sent.message, mail.data), sent.name, mail)
 
 
 def outputs_of(sent: Sent, rules: DeliveryRules) -> list[Output]:

@@ -17,7 +17,7 @@ from coterie.node.operations.shown_rows import rows_document
 from coterie.node.operations.shown_waits import wait_document
 from coterie.node.operations.state_api import revision_of
 from coterie.proto.packing import pack
-from coterie.proto.record_batch import CLASS_HEADER, EXACT_HEADER, UNPLANNED_HEADER, is_name
+from coterie.proto.record_batch import CLASS_HEADER, EXACT_HEADER, UNPLANNED_HEADER, UNSET_HEADER, is_name
 from coterie.proto.shown_arguments import arguments_document
 from coterie.proto.tagged_json import marked
 from coterie.proto.untrusted import decode_base64, encode_base64, shown
@@ -247,6 +247,7 @@ def _timer(timer: Timer) -> Document:
         **_calendar(timer),
         **_call(timer.data, timer.headers),
         **({"exact": timer.headers[EXACT_HEADER]} if timer.headers and EXACT_HEADER in timer.headers else {}),
+        **({"unset": timer.headers[UNSET_HEADER]} if timer.headers and UNSET_HEADER in timer.headers else {}),
     }
 
 

@@ -20,7 +20,7 @@ from msgspec import Meta, Raw
 from coterie.actors.errors import InvalidRequest
 from coterie.node.operations.actor_calls import Document
 from coterie.proto.packing import pack
-from coterie.proto.record_batch import CLASS_HEADER, CRON_HEADER, EXACT_HEADER, MAX_NAME, UNPLANNED_HEADER
+from coterie.proto.record_batch import CLASS_HEADER, CRON_HEADER, EXACT_HEADER, MAX_NAME, UNPLANNED_HEADER, UNSET_HEADER
 from coterie.proto.shown_arguments import arguments_document
 from coterie.state.durable.messages import (
     MAX_DATA,
@@ -75,6 +75,7 @@ class _Timer(msgspec.Struct, forbid_unknown_fields=True, rename={"cls": "class"}
     cls: str | None = None
     message: Raw = Raw()
     exact: str = ""  # This text is the JSON of the message with tags, if it has a time zone.
+    unset: str = ""  # This text names the unset fields of the models in the message or the arguments.
     digest: Annotated[str, Meta(pattern=r"^[0-9a-f]{0,32}\Z")] = ""
 
 
@@ -229,8 +230,7 @@ def _written_timer(timer: Document) -> bytes:
     digest = timer.get("digest")
     if digest and timer["every"] and digest != _usual_digest(_milliseconds(timer["every"]), data, timer["method"], timer["class"]):
         fields["digest"] = digest
-    if "exact" in timer:
-        fields["exact"] = timer["exact"]
+    fields |= {field: timer[field] for field in ("exact", "unset") if field in timer}
     if not timer["method"]:
         return b'%b,"message":%b}' % (_compact(fields | {"class": timer["class"]})[:-1], state_as_json(data))
     fields |= {"method": timer["method"], "arguments": timer["arguments"]}
@@ -349,13 +349,18 @@ def _read_timer(timer: _Timer) -> TimerChange:
         data = state_from_json(bytes(timer.message))[1]
     else:
         raise ValueError(f'its timer {timer.name!r} needs either "method" with "arguments", or "class" with "message"')
-    _check_size(f"the message of its timer {timer.name!r}", data + timer.exact.encode(), MAX_DATA)
+    _check_size(f"the message of its timer {timer.name!r}", data + (timer.exact + timer.unset).encode(), MAX_DATA)
     if timer.cron is not None:
         return _with_calendar(timer, timer.cron, data)
     every = _milliseconds(timer.every)
     digest = (timer.digest or _usual_digest(every, data, timer.method, timer.cls)) if every else ""
     return TimerChange(
-        timer.name, data, _headers(timer.method, timer.cls, timer.exact), at=_milliseconds(timer.due), every=every, digest=digest
+        timer.name,
+        data,
+        _headers(timer.method, timer.cls, timer.exact, timer.unset),
+        at=_milliseconds(timer.due),
+        every=every,
+        digest=digest,
     )
 
 
@@ -367,7 +372,7 @@ def _with_calendar(timer: _Timer, cron: str, data: bytes) -> TimerChange:
     except InvalidRequest as error:
         raise ValueError(f"its timer {timer.name!r} has {error}") from None
     headers = (
-        (_headers(timer.method, timer.cls, timer.exact) or {})
+        (_headers(timer.method, timer.cls, timer.exact, timer.unset) or {})
         | {CRON_HEADER: schedule}
         | ({} if timer.planned else {UNPLANNED_HEADER: str(_milliseconds(timer.due))})
     )
@@ -378,9 +383,9 @@ def _milliseconds(seconds: float | None) -> int:
     return round((seconds or 0) * 1000)
 
 
-def _headers(method: str | None, cls: str | None, exact: str = "") -> dict[str, str] | None:
+def _headers(method: str | None, cls: str | None, exact: str = "", unset: str = "") -> dict[str, str] | None:
     label = method + METHOD if method else cls
-    return {name: value for name, value in ((CLASS_HEADER, label), (EXACT_HEADER, exact)) if value} or None
+    return {name: value for name, value in ((CLASS_HEADER, label), (EXACT_HEADER, exact), (UNSET_HEADER, unset)) if value} or None
 
 
 def _call_of(timer: _Timer) -> bytes:

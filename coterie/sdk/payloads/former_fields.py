@@ -31,12 +31,19 @@ def former_keys(cls: Any) -> Former:
     keys = keys_of(cls)
     declared = {old: new for base in reversed(cls.__mro__) for old, new in _declared_by(base).items()}
     former: dict[str, str | None] = {}
-    for old in declared.keys() - keys.values():  # A key that the class writes today is never renamed.
+    for old in declared:
         new = declared[old]
         for _ in declared:  # The field may have been renamed again. The bound ends a circle.
             if new is not None and new not in keys:
                 new = declared.get(new, new)
         former[old] = None if new is None else keys.get(new, new)
+    for old in [key for key in keys.values() if key in former]:
+        # A key that the class writes today is never renamed. So its earlier values would pass for those of the field that has it now.
+        if former.pop(old) != old and (other := next((key for key in former if former[key] == old), None)) is not None:
+            raise UndecodablePayload(
+                f"{cls.__name__}.__former_fields__ gives the key {old!r} to the field that was {other!r}, while earlier data has that key "
+                f"for another field; give the field another name, or remove the entry {old!r} once no such data exists"
+            )
     # If the data has several earlier names of one field, the one that is listed last wins.
     return {old: former[old] for old in reversed(declared) if old in former}
 

@@ -1,4 +1,4 @@
-"""Reads values so that a renamed field never takes its default.
+"""Reads values, and refuses those in which a renamed field would take its default.
 
 Data doesn't fit if one instance drops a stored field while another of its fields takes its default. The rule needs nothing from the
 writer, so it also serves the data of earlier releases. Every feature that stores values reads them through this module.
@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from coterie.actors.errors import UndecodablePayload
 from coterie.sdk import payloads
 from coterie.sdk.payloads.comparing import _is_derived, _writes_itself
-from coterie.sdk.payloads.defaults import defaults_of
+from coterie.sdk.payloads.defaults import defaults_of, is_constant_default
 from coterie.sdk.payloads.exact import tags
 from coterie.sdk.payloads.former_fields import former_keys, renamed
 from coterie.sdk.payloads.reading import read_json
@@ -134,10 +134,17 @@ def _instances(cls: type, value: object) -> list[Any]:
 def _is_filled(instance: Any, name: str) -> bool:
     """Return whether a validator of pydantic has given a field its value."""
     cls: type = type(instance)
-    if is_model(cls) and name in instance.model_fields_set:
-        return True
     default = defaults_of(cls)[name]
+    if is_model(cls) and name in instance.model_fields_set:
+        # An assignment such as `self.amount = max(self.amount, 0)` marks a field as set, although it has taken its default.
+        return not (_may_assign(cls) and is_constant_default(getattr(instance, name), default))
     return default.factory is None and bool(getattr(instance, name, default.value) != default.value)
+
+
+def _may_assign(model: Any) -> bool:
+    """Return whether a model runs code on an instance whose fields have their values."""
+    validators = model.__pydantic_decorators__.model_validators.values()
+    return bool(model.__pydantic_post_init__) or any(each.info.mode != "before" for each in validators)
 
 
 def _is_read_by_validator(shape: Shape, decode: Decode, data: bytes, dropped: Dropped) -> bool:

@@ -177,7 +177,7 @@ def _in_object(shape: Shape, given: dict[str, object]) -> Iterator[Dropped]:
         if key in known:
             yield from _search(known[key], part)
         elif not (is_model(shape.cls) and _model_has(shape, given, key)):
-            missing = tuple(name for name, keys in _keys_by_field(shape).items() if given.keys().isdisjoint(keys))
+            missing = tuple(name for name, keys in keys_by_field(shape).items() if given.keys().isdisjoint(keys))
             yield Dropped(shape.cls, key, missing)
 
 
@@ -199,13 +199,13 @@ def known_keys(shape: Shape) -> dict[str, Shape]:
     known = {tags.CLASS: ANY}
     if is_struct(cls) and cls.__struct_config__.tag_field is not None:
         known[cls.__struct_config__.tag_field] = ANY
-    for keys in _keys_by_field(shape).values():
+    for keys in keys_by_field(shape).values():
         known.update(keys)
     return known | {field.key: field.shape for field in shape.fields.values()}
 
 
 @lru_cache(maxsize=4096)
-def _keys_by_field(shape: Shape) -> dict[str, dict[str, Shape]]:
+def keys_by_field(shape: Shape) -> dict[str, dict[str, Shape]]:
     """Return the keys that fill each field of a class, each with its type."""
     cls = shape.cls
     found = {name: {field.key: field.shape} for name, field in shape.fields.items()}

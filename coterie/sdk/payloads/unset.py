@@ -1,96 +1,128 @@
-"""Leaves the unset fields of models out of JSON, so that they arrive unset.
+"""Names the unset fields of a value's models, and marks them as unset in its copy.
 
-Only a field at a constant default is left out, since the reader fills it in again. So earlier releases read such JSON too.
+The names travel beside the whole JSON. So the reader gets the sender's values, and can tell an unset field from one that the sender lacks.
+`docs/internals/formats.md` describes the form of the names.
 """
 
 from __future__ import annotations
 
 import sys
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from functools import lru_cache
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from coterie.sdk.payloads.defaults import defaults_of, is_constant_default
 from coterie.sdk.payloads.exact import tags
-from coterie.sdk.payloads.exact.differences import Differences
-from coterie.sdk.payloads.reading import read_exactly
-from coterie.sdk.payloads.shapes import Shape, has_fields, is_model, is_struct, tag_of
-from coterie.sdk.payloads.unknown_fields import has_records
-from coterie.sdk.payloads.writing import SEQUENCES, write
+from coterie.sdk.payloads.former_fields import former_keys
+from coterie.sdk.payloads.reading import read_json
+from coterie.sdk.payloads.shapes import has_fields, is_model, keys_of
+from coterie.sdk.payloads.shortcuts import is_plain
+from coterie.sdk.payloads.unknown_fields import keys_by_field
+from coterie.sdk.payloads.writing import write
 from coterie.transport.interruptions import ignoring_errors
+from coterie.transport.logs import Log
+
+NONE_UNSET: Final = "[[],{}]"  # These names mark no field.
+_log: Final = Log("coterie.payloads")
+_warned: Final[set[str]] = set()
+_keys_of: Final = lru_cache(maxsize=4096)(keys_of)
 
 
-class _Type(NamedTuple):
-    """The facts about a type that decide which fields are left out."""
+class _Unset(NamedTuple):
+    """The unset fields of a value, and those of its parts."""
 
-    has_models: bool
-    shapes: Mapping[type, Shape]  # These are its classes, with their type arguments.
-    tags: frozenset[tuple[type, str]]  # Each of these fields tells its class from the other members of a union.
+    keys: list[str]
+    parts: dict[str, _Unset]
+
+
+def unset_fields(value: object) -> str:
+    """Return the names for `mark_unset`, or "" if no field is unset."""
+    if "pydantic" in sys.modules:
+        with ignoring_errors():  # The application's type can raise anything. All fields then count as set.
+            if (found := _unset_in(value)) is not None:
+                return write(found).decode()
+    return ""
+
+
+def _unset_in(value: Any) -> _Unset | None:
+    if is_plain(value):
+        return None
+    cls: Any = type(value)
+    if getattr(cls, "__pydantic_root_model__", False):
+        return _unset_in(value.root)
+    keys = [key for name, key in _keys_of(cls).items() if _is_unset(value, name)] if is_model(cls) else []
+    parts = {key: found for key, part in _parts(value) if (found := _unset_in(part)) is not None}
+    return _Unset(keys, parts) if keys or parts else None
+
+
+def _is_unset(model: Any, name: str) -> bool:
+    # A generated id, a list that was changed in place and a tag say something about the value, although nobody has set them.
+    cls: type = type(model)
+    return name not in model.model_fields_set and _is_at_default(model, name) and name not in _tags_of(cls)
+
+
+def _is_at_default(instance: object, name: str) -> bool:
+    cls: type = type(instance)
+    return is_constant_default(getattr(instance, name), defaults_of(cls)[name])
 
 
 @lru_cache(maxsize=4096)
-def _type_of(shape: Shape) -> _Type:
-    shapes = {each.cls: each for each in shape.walk() if has_fields(each.cls)}
-    unions = [[member for member in each.members if member.fields] for each in shape.walk()]
-    found = {(member.cls, name) for members in unions if len(members) > 1 and (name := tag_of(members)) for member in members}
-    return _Type(any(map(is_model, shapes)), shapes, frozenset(found))
+def _tags_of(cls: type) -> frozenset[str]:
+    return frozenset(name for name, field in tags.shape_of(cls).fields.items() if len(field.shape.choices) == 1)
 
 
-def without_unset(shape: Shape, decode: Callable[[bytes], object], value: object, data: bytes) -> bytes:
-    """Return the JSON of a value without its unset fields, or else `data` itself.
-
-    Args:
-        decode: Reads the JSON as the receiver does.
-        data: The whole JSON of the value.
-    """
-    if "pydantic" not in sys.modules or not (_type_of(shape).has_models or tags.is_tagged(data)):
-        return data
-    with ignoring_errors():  # The application's type can raise anything, and the whole JSON is known to be readable.
-        if _leave_out(_type_of(shape), value, plain := read_exactly(data)):
-            # A union or a validator may need a field that was left out.
-            back = decode(shorter := write(plain))
-            if back == value or not Differences(decode(data), back, "").loss:
-                return shorter
-    return data
-
-
-def _leave_out(kind: _Type, value: Any, part: object) -> bool:
-    """Remove the unset fields from the JSON of a value. Returns whether it had any."""
-    if isinstance(part, dict) and tags.CLASS in part:
-        part = part.get(tags.VALUE, part)
-    if not isinstance(part, (dict, list)):
-        return False
-    cls: Any = type(value)
-    if getattr(cls, "__pydantic_root_model__", False):
-        return _leave_out(kind, value.root, part)
-    has_removed = False
-    if is_model(cls) and isinstance(part, dict):
-        for name, field in _shape_of(kind, cls).fields.items():
-            is_tag = len(field.shape.choices) == 1 or (cls, name) in kind.tags
-            if name not in value.model_fields_set and not is_tag and is_constant_default(getattr(value, name), defaults_of(cls)[name]):
-                has_removed |= part.pop(field.key, ...) is not ...
-    for inner, written in _pairs(kind, value, part):
-        has_removed |= _leave_out(kind, inner, written)
-    return has_removed
-
-
-def _shape_of(kind: _Type, cls: type) -> Shape:
-    return kind.shapes.get(cls) or tags.shape_of(cls)
-
-
-def _pairs(kind: _Type, value: Any, part: dict[str, object] | list[object]) -> Iterable[tuple[object, object]]:
-    """Return the fields or items of a value, each with its JSON."""
+def _parts(value: Any) -> Iterable[tuple[str, object]]:
+    """Return the fields or items of a value, each with a key that its copy has too."""
     cls: Any = type(value)
     if has_fields(cls):
-        fields = _shape_of(kind, cls).fields
-        if isinstance(part, list):
-            has_tag = is_struct(cls) and cls.__struct_config__.tag is not None
-            part = dict(zip((field.key for field in fields.values()), part[has_tag:], strict=False))
-        # A model in a field without a declared class arrives as a dict, which needs all its keys.
-        return [(getattr(value, name), part[field.key]) for name, field in fields.items() if field.key in part and has_records(field.shape)]
+        return ((key, getattr(value, name, None)) for name, key in _keys_of(cls).items())
     if isinstance(value, Mapping):
-        if isinstance(part, dict):
-            return zip(value.values(), part.values(), strict=False)
-        return zip(value.items(), part, strict=False)  # A mapping whose keys have no text form is stored as a list of pairs.
-    return zip(value, part, strict=False) if isinstance(value, (*SEQUENCES, deque)) and isinstance(part, list) else ()
+        return ((_text_of(key), part) for key, part in value.items() if not is_plain(part))
+    if isinstance(value, (set, frozenset)):  # The copy of a set has another order.
+        return ((_text_of(part), part) for part in value if not is_plain(part))
+    return ((str(place), part) for place, part in enumerate(value)) if isinstance(value, (list, tuple, deque)) else ()
+
+
+def _text_of(key: object) -> str:
+    return key if type(key) is str else write(key).decode().strip('"')
+
+
+def mark_unset(value: object, names: str) -> None:
+    """Mark fields of a decoded value as unset, given `unset_fields` of the original."""
+    if names:
+        with ignoring_errors():  # The application's type can raise anything. The remaining fields then count as set.
+            _mark(value, _Unset(*read_json(names.encode())))
+
+
+def _mark(value: Any, unset: _Unset) -> None:
+    cls: Any = type(value)
+    if getattr(cls, "__pydantic_root_model__", False):
+        _mark(value.root, unset)
+        return
+    parts = list(_parts(value))
+    if has_fields(cls):
+        parts += [(key, getattr(value, name, None)) for key, name in _other_keys(cls).items() if _keys_of(cls)[name] not in unset.parts]
+    if is_model(cls):
+        own = {name for name, key in _keys_of(cls).items() if key in unset.keys}
+        # A sender may have both an earlier and today's key of a field, and have set only today's.
+        renamed = {name for key, name in _other_keys(cls).items() if key in unset.keys and _is_at_default(value, name)}
+        value.model_fields_set.difference_update(own, renamed)
+    for key, part in parts:
+        if key in unset.parts:
+            _mark(part, _Unset(*unset.parts[key]))
+
+
+@lru_cache(maxsize=4096)
+def _other_keys(cls: type) -> dict[str, str]:
+    """Return the field for each alias and each former key of a class."""
+    names = {key: name for name, keys in keys_by_field(tags.shape_of(cls)).items() for key in keys}
+    names |= {old: names[new] for old, new in former_keys(cls).items() if new in names}
+    return {key: name for key, name in names.items() if key not in _keys_of(cls).values()}
+
+
+def warn_of_size(subject: str) -> None:
+    """Warn once that a value travels without the details that travel beside its JSON."""
+    if subject not in _warned:
+        _warned.add(subject)
+        _log.warning("%s is too large to keep its unset fields or time zones, so it loses them; make it smaller", subject)

@@ -20,21 +20,22 @@ from typing import Any, Final, NamedTuple, Union, Unpack, cast, get_args, get_or
 import msgpack
 
 from coterie.actors.errors import InvalidRequest, PayloadTooLarge, UndecodablePayload
-from coterie.proto.packing import pack
+from coterie.proto.packing import small_packer
 from coterie.sdk import payloads
 from coterie.sdk.calls import wrappers
 from coterie.sdk.calls.annotations import RESULT, Annotations
 from coterie.sdk.calls.signatures import name_of, signature_of
 from coterie.sdk.payloads import renames
 from coterie.sdk.payloads.shapes import Shape, has_fields, is_typed_dict
-from coterie.sdk.payloads.unknown_fields import has_records
-from coterie.sdk.payloads.unset import without_unset
+from coterie.sdk.payloads.unset import mark_unset, unset_fields, warn_of_size
 from coterie.state.tasks.commands import MAX_ARGUMENTS
 from coterie.transport.interruptions import ignoring_errors
 from coterie.transport.logs import Log
 
 LOG: Final = Log("coterie.payloads")
-EXACT: Final = "a call of coterie 0.3.0"  # This is the only key of the exact form. Stored tasks have it.
+EXACT: Final = "a call of coterie 0.3.0"  # This is the first key of the exact form. Stored tasks have it.
+# This count of positional arguments marks the pair that names the unset fields. No call has it, so 0.11.0 passes the arguments by name.
+_UNSET: Final = -1
 PLAIN: Final = ""  # This marker replaces a parameter's name if the value is plain JSON, whatever the annotations say.
 RAW: Final = "<bytes>"  # This marker replaces a parameter's name if the value is raw bytes.
 PLAIN_RESULT: Final = b" "  # This byte precedes a result that is plain JSON in spite of its annotation.
@@ -45,6 +46,7 @@ _POSITIONAL: Final = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD
 _PACKING: Final[dict[object, type]] = {Parameter.VAR_POSITIONAL: list, Parameter.VAR_KEYWORD: tuple}
 
 Call = tuple[tuple[object, ...], dict[str, object]]
+_Pairs = list[tuple[str, Any]]  # These are the pairs of a msgpack map, in which a key may be repeated.
 
 
 class _Codec(NamedTuple):
@@ -102,17 +104,9 @@ class TaskCodec:
 
     Args:
         noun: What errors call the function.
-        omits_unset: The unset fields of pydantic's models are left out of arguments.
-
-    Attributes:
-        has_omitted: Whether that has happened to any call so far.
     """
 
-    def __init__(
-        self, name: str, function: Callable[..., object], names: Mapping[str, object], noun: str = "task", omits_unset: bool = True
-    ) -> None:
-        self._omits_unset = omits_unset
-        self.has_omitted = False
+    def __init__(self, name: str, function: Callable[..., object], names: Mapping[str, object], noun: str = "task") -> None:
         self._name = name
         self._subject = f"{noun} {name!r}"
         self._function, self._annotations = function, Annotations(function, names)
@@ -143,18 +137,10 @@ class TaskCodec:
             if member and (hint := _members(hint).get(member)) is None:
                 raise InvalidRequest(f"its annotation has no member {member}")
             codec = _codec(hint, strict, functools.partial(self._typed, parameter=whole))
-            if self._omits_unset and whole != RESULT and has_records(shape := Shape(_readable(hint))):
-                codec = codec._replace(encode=functools.partial(self._without_unset, shape, codec))
             if _is_loose(hint):
                 codec = _warning_once(codec, self._where("result" if whole == RESULT else f"argument {whole!r}"))
             self._codecs[parameter] = codec
         return codec
-
-    def _without_unset(self, shape: Shape, codec: _Codec, value: object) -> bytes:
-        data = without_unset(shape, codec.decode, value, whole := codec.encode(value))
-        if data is not whole:
-            self.has_omitted = True
-        return data
 
     def _hint(self, parameter: str) -> tuple[object, bool]:
         """Return the type of one value, and `strict` for `_codec`. Raises InvalidRequest."""
@@ -178,32 +164,54 @@ class TaskCodec:
     def _where(self, what: str) -> str:
         return f"{self._subject}, {what} of {name_of(self._function)}"
 
+    def by_parameter(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> dict[str, object]:
+        """Return the arguments under names that don't depend on how they are passed."""
+        more = {str(place): each for place, each in enumerate(args[len(self._positional) :])}
+        return {**dict(zip(self._positional, args, strict=False)), **more, **kwargs}
+
     # -- the caller's side ------------------------------------------------------------------------------------------------------
 
     def encode(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> bytes:
+        """Like `encode_values`, but with the names of the unset fields of models."""
+        data = self._limited("arguments have", _packed_pairs(pairs := self._pairs(args, kwargs)))
+        if not (unset := unset_fields(self.by_parameter(args, kwargs))):
+            return data
+        if pairs[0][0] == EXACT:
+            pairs.append((unset, {}))  # An empty map shows as no argument.
+        else:
+            pairs.insert(len(pairs) - len(dict(pairs)), (pairs[0][0], (_UNSET, unset)))
+        if len(longer := _packed_pairs(pairs)) <= MAX_ARGUMENTS:
+            return longer
+        warn_of_size(f"a call of the {self._subject}")
+        return data
+
+    def encode_values(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> bytes:
         """Encode the arguments of a call.
 
         Raises:
             TypeError: They don't fit the parameters, as in a plain call.
             InvalidRequest, PayloadTooLarge: A value would not arrive as it is.
         """
+        return self._limited("arguments have", _packed_pairs(self._pairs(args, kwargs)))
+
+    def _pairs(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> _Pairs:
         try:
-            data = self._named(args, kwargs)
+            pairs = self._named(args, kwargs)
         except InvalidRequest:
-            data = None
+            pairs = None
         except TypeError as error:
             if self._trusted():
                 raise TypeError(f"{self._subject}: {error}") from None
-            data = None
-        if data is None:
+            pairs = None
+        if pairs is None:
             self._check_wrapper(args, kwargs)
-            data = pack({EXACT: self._values(args, kwargs)})
-        return self._limited("arguments have", data)
+            pairs = [(EXACT, self._values(args, kwargs))]
+        return pairs
 
     def _values(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> list[_Value]:
         return [*starmap(self._exact, enumerate(args)), *starmap(self._exact, kwargs.items())]
 
-    def _named(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> bytes | None:
+    def _named(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> _Pairs | None:
         """Return the named form, or None if it can't express the call."""
         if not kwargs and len(args) in self._counts:  # This shortcut avoids `bind`, which takes longer than all the rest.
             given: Mapping[str, object] = dict(zip(self._positional, args, strict=False))
@@ -223,21 +231,21 @@ class TaskCodec:
             if self._wrapped and not self._trusted() and not _same(_each(packing, self._codec(name).decode, encoded[name]), value):
                 converts = True
         if not self._wrapped:  # Only a wrapper can tell `f(1)` from `f(n=1)`.
-            return pack(encoded)
+            return [*encoded.items()]
         try:
             self._check_wrapper(args, kwargs)
         except TypeError:  # The worker then passes keywords by position, so a wrapper can do without `**kwargs`.
             self._check_wrapper(*self._by_name(dict(given)))
-            return pack(encoded)
+            return [*encoded.items()]
         if not given:
-            return pack(encoded)
+            return [*encoded.items()]
         if not encoded:
             return None
         # The form comes first, under a repeated key. So a reader that builds a dict sees only the arguments.
         form = next(iter(encoded)), (EXACT, self._values(args, kwargs)) if converts else (len(args), list(kwargs))
-        data = bytes(msgpack.Packer().pack_map_pairs([form, *encoded.items()]))
+        pairs: _Pairs = [form, *encoded.items()]
         # If the data is too large, the caller uses the exact form, which has each value only once.
-        return None if converts and len(data) > MAX_ARGUMENTS else data
+        return None if converts and len(_packed_pairs(pairs)) > MAX_ARGUMENTS else pairs
 
     def _check_wrapper(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> None:
         """Raise TypeError if the outermost wrapper would refuse a call."""
@@ -309,7 +317,14 @@ class TaskCodec:
         Raises:
             UndecodablePayload: They don't fit this version of the function.
         """
-        pairs = msgpack.unpackb(data, object_pairs_hook=tuple)
+        pairs = list(msgpack.unpackb(data, object_pairs_hook=tuple))
+        unset = _take_unset(pairs)
+        call = self._call_of(pairs, unknown)
+        if unset:
+            mark_unset(self.by_parameter(*call), unset)
+        return call
+
+    def _call_of(self, pairs: _Pairs, unknown: set[str] | None) -> Call:
         if pairs and pairs[0][0] == EXACT:
             return self._exactly(pairs[0][1], unknown)
         named = dict(pairs)
@@ -432,6 +447,20 @@ class TaskCodec:
                 f"{self._subject}: the {what} {len(data)} bytes, and the limit is {MAX_ARGUMENTS}; store the data elsewhere, and pass its id"
             )
         return data
+
+
+def _packed_pairs(pairs: _Pairs) -> bytes:
+    return bytes(small_packer().pack_map_pairs(pairs))
+
+
+def _take_unset(pairs: _Pairs) -> str:
+    """Remove the pair that names the unset fields, and return those names or ""."""
+    if len(pairs) > 1 and pairs[0][0] == EXACT:
+        return pairs.pop()[0]
+    for place, (_, value) in enumerate(pairs[:2]):
+        if isinstance(value, list) and value[:1] == [_UNSET]:
+            return str(pairs.pop(place)[1][1])
+    return ""
 
 
 def _members(hint: object) -> dict[str, object]:

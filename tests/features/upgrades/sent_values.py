@@ -3,10 +3,12 @@
 As a program, it reads the pickle of `encoded()` from another release, and writes the pickle of its own `encoded()` and `read(...)`.
 """
 
+import functools
 import pickle
 import sys
 from dataclasses import dataclass
 from datetime import datetime
+from pathlib import Path
 from typing import Literal
 from zoneinfo import ZoneInfo
 
@@ -51,10 +53,20 @@ class User(ClusterActor[None]):
 def update(changes: Profile, *more: Profile, many: list[Profile] | None = None) -> None: ...
 
 
+def attach(changes: Profile, file: str | Path) -> None: ...
+
+
+@functools.wraps(update)
+def wrapped(*args, **kwargs): ...
+
+
 PROFILES = [Profile(), Profile(name="Ada", address=Address(city="Porto")), Profile(seen=WINTER), Profile(name="x" * 200, seen=SUMMER)]
 MESSAGES = [*PROFILES, PROFILES, Remind(WINTER), Remind(SUMMER, PROFILES[1]), SUMMER]
 CALLS = [*(((each,), {}) for each in PROFILES), (tuple(PROFILES), {"many": PROFILES})]
-TASK = TaskCodec("update", update, {})
+TASKS = [  # These calls have each form of the arguments.
+    *((TaskCodec("update", function, {}), call) for function in (update, wrapped) for call in (*CALLS, ((), {"changes": Profile()}))),
+    (TaskCodec("attach", attach, {}), ((Profile(), Path("a")), {})),
+]
 READER = ActorClass(User).reader
 
 
@@ -66,7 +78,7 @@ def encoded():
     return {
         "digests": [each.digest for each in (*asks, *changes)],
         "messages": [(each.data, each.headers) for each in (*(ask.mail for ask in asks), *changes)],
-        "tasks": [TASK.encode(*call) for call in CALLS],
+        "tasks": [codec.encode(*call) for codec, call in TASKS],
     }
 
 
@@ -75,7 +87,8 @@ def read(sent):
     messages = [READER.read(*each) for each in sent["messages"]]
     assert not any(each.unknown for each in messages)
     values = [each.content[1:] if isinstance(each.content, MethodCall) else each.content for each in messages]
-    return [repr(each) for each in (*values, *map(TASK.decode, sent["tasks"]))]
+    calls = [codec.decode(data) for (codec, _), data in zip(TASKS, sent["tasks"], strict=True)]
+    return [repr(each) for each in (*values, *calls)]
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""A renamed field never takes its default, and `__former_fields__` renames or drops a field."""
+"""Data in which a renamed field would take its default is refused, and `__former_fields__` renames or drops a field."""
 
 import dataclasses
 import json
@@ -199,12 +199,61 @@ class Derived(pydantic.BaseModel):
         return self
 
 
-@pytest.mark.parametrize("cents", [0, 500])
 @pytest.mark.parametrize(
-    ("cls", "more"), [(ByAlias, {"coupon": 1}), (ByValidator, {"coupon": 1}), (Derived, {"coupon": 1}), (WithNewField, {})]
+    ("cls", "more", "cents"),
+    [
+        *((*each, cents) for each in [(ByAlias, {"coupon": 1}), (ByValidator, {"coupon": 1}), (WithNewField, {})] for cents in (0, 500)),
+        (Derived, {"coupon": 1}, 500),
+    ],
 )
 def test_a_field_that_an_alias_or_a_validator_fills_does_not_count(cls, more, cents):
     assert task(cls).decode_result(json.dumps({"cents": cents} | more).encode()).amount == cents
+
+
+class Clamped(pydantic.BaseModel):
+    amount: int = 0
+
+    @pydantic.model_validator(mode="after")
+    def clamp(self):
+        self.amount = max(self.amount, 0)
+        return self
+
+
+class Sorted(pydantic.BaseModel):
+    amount: list[int] = pydantic.Field(default_factory=list)
+
+    def model_post_init(self, context):
+        self.amount = sorted(self.amount)
+
+
+@pytest.mark.parametrize("cls", [Clamped, Sorted])
+def test_a_validator_that_assigns_the_default_again_does_not_hide_a_rename(cls):
+    with pytest.raises(UndecodablePayload, match=rf"'cents'.*{cls.__name__}\.amount"):
+        task(cls).decode_result(b'{"cents":500}')
+
+
+@pytest.mark.parametrize("successor", ["net", None])
+def test_a_key_that_has_passed_to_another_field_is_refused(successor):
+    old, new = payment("price", "gross"), payment("net", "price", price=successor, gross="price")
+    with pytest.raises(RejectRecord, match=r"Payment.__former_fields__ .*'price'.*'gross'.*another name"):
+        as_message(old, old(100, 119), new)
+
+
+def test_a_field_may_get_its_first_name_back():
+    first, second, third = payment("cents"), payment("amount"), payment("cents", cents="amount", amount="cents")
+    assert as_message(first, first(5), third) == as_message(second, second(5), third) == third(5)
+
+
+@pytest.mark.parametrize("place", ["union", "dict", "row"])
+def test_a_renamed_field_is_found_in_a_message_that_is_a_container(place):
+    check(as_message, "dataclass", PLACES[place])
+
+
+def test_a_message_of_plain_dicts_stays_lenient():
+    new = payment("amount")
+    for more in {}, {"at": datetime(2027, 1, 1, tzinfo=ZoneInfo("Europe/Lisbon"))}:
+        assert as_message(None, {"ada": {"cents": 500} | more}, dict[str, new]) == {"ada": new(0)}
+    assert as_message(None, {"cents": 500, "tip": new(1)}, new) == new(0)
 
 
 def test_a_validator_that_fills_one_field_does_not_hide_the_rename_of_another():

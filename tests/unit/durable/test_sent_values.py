@@ -1,20 +1,24 @@
 """A model's unset fields stay unset, and a message for `on_receive` keeps its time zone."""
 
+import functools
+import inspect
 import uuid
 from collections import deque
-from dataclasses import dataclass
+from dataclasses import dataclass, make_dataclass
 from datetime import UTC, datetime, time
+from pathlib import Path
 from typing import Annotated, Any, Literal
 from zoneinfo import ZoneInfo
 
 import pytest
-from pydantic import AwareDatetime, BaseModel, Discriminator, Field, RootModel, Tag
+from pydantic import AwareDatetime, BaseModel, Discriminator, Field, RootModel, Tag, create_model
 
 from coterie import ClusterActor
 from coterie.durable.definition import ActorClass
 from coterie.durable.encoding.methods import encode_content
+from coterie.taskqueue.tasks.task_codec import TaskCodec
 from coterie.testing import LocalActor
-from tests.unit.durable.test_renamed_fields import WAYS, as_message, task
+from tests.unit.durable.test_renamed_fields import PLAIN_WAYS, WAYS, as_message, task
 from tests.unit.durable.test_unknown_fields import PLACES, TAGGED_PLACES, shop
 
 LISBON = ZoneInfo("Europe/Lisbon")
@@ -70,6 +74,90 @@ def test_a_partial_update_arrives_with_only_its_own_fields(send, place):
     assert {each.model_dump_json(exclude_unset=True) for each in models_in(arrived)} == {'{"name":null,"address":{"city":"Porto"}}'}
 
 
+ACROSS_VERSIONS = [WAYS["argument"], PLAIN_WAYS["task"], as_message]
+
+
+def payment(currency="EUR", **more):
+    return create_model("Payment", cents=(int, ...), currency=(str, currency), **more)
+
+
+@pytest.mark.parametrize("send", ACROSS_VERSIONS)
+@pytest.mark.parametrize(("field", "given"), [((str, ""), {"note": "hi"}), ((uuid.UUID, Field(default_factory=uuid.uuid4)), {})])
+def test_an_unset_field_beside_an_unknown_one_is_no_rename(send, field, given):
+    sender = payment(note=field)
+    arrived = send(sender, sender(cents=500, **given), payment())
+    assert (arrived.model_dump(), arrived.model_fields_set) == ({"cents": 500, "currency": "EUR"}, {"cents"})
+
+
+@pytest.mark.parametrize("send", ACROSS_VERSIONS)
+def test_an_unset_field_keeps_the_default_of_its_sender(send):
+    sender = payment()
+    arrived = send(sender, sender(cents=500), payment("USD"))
+    assert (arrived.currency, arrived.model_fields_set) == ("EUR", {"cents"})
+    required = make_dataclass("Payment", [("cents", int), ("currency", str)])
+    assert send(sender, sender(cents=500), required) == required(500, "EUR")
+
+
+@pytest.mark.parametrize("send", ACROSS_VERSIONS)
+def test_a_renamed_field_stays_unset(send):
+    class Place(BaseModel):
+        __former_fields__ = {"street": "road"}
+        city: str = ""
+        road: str = ""
+
+    class Moved(BaseModel):
+        __former_names__ = "Move"
+        __former_fields__ = {"address": "place", "title": "name"}
+        place: Place
+        name: str = ""
+
+    sender = create_model("Move", address=(Address, ...), title=(str, ""), name=(str, ""))
+    arrived = send(sender, sender(address=Address(city="Porto"), name="Ada"), Moved)
+    assert arrived.model_dump(exclude_unset=True) == {"place": {"city": "Porto"}, "name": "Ada"}
+
+
+@pytest.mark.parametrize("send", SENT)
+def test_each_member_of_a_set_keeps_its_own_unset_fields(send):
+    class Seat(BaseModel, frozen=True):
+        row: int = 0
+        number: int = 0
+
+    seats = {*(Seat(row=each) for each in range(1, 20)), *(Seat(number=each) for each in range(1, 20))}
+    assert {each: each.model_fields_set for each in send(set[Seat], seats)} == {each: each.model_fields_set for each in seats}
+
+
+def logged(function):
+    @functools.wraps(function)
+    def wrapper(*args, **kwargs):
+        return function(*args, **kwargs)
+
+    return wrapper
+
+
+@pytest.mark.parametrize("wrap", [lambda function: function, logged])
+@pytest.mark.parametrize("other", [int, str | Path])
+def test_each_argument_of_a_task_keeps_its_own_unset_fields(wrap, other):
+    def move(old: Address, new: Address, *more: Address, other: other, **named: Address) -> None: ...
+
+    codec = TaskCodec("move", wrap(move), {})
+    city, street, value = Address(city="Porto"), Address(street="Rua"), 1 if other is int else Path("a")
+    for args, kwargs in ((city, street, city), {"last": street}), ((), {"new": city, "old": street}):
+        arrived = codec.decode(codec.encode(args, kwargs | {"other": value}))
+        sent, got = (inspect.signature(move).bind(*each[0], **each[1] | {"other": value}).arguments for each in ((args, kwargs), arrived))
+        assert got == sent
+        assert [each.model_fields_set for each in models_in([*got.values()])] == [
+            each.model_fields_set for each in models_in([*sent.values()])
+        ]
+
+
+@pytest.mark.parametrize("send", SENT)
+def test_a_value_that_is_too_large_for_the_names_of_its_unset_fields_travels_without_them(send, caplog, monkeypatch):
+    monkeypatch.setattr("coterie.sdk.payloads.unset._warned", set())  # A new process has not warned yet.
+    many = [Address()] * 30_000
+    assert send(list[Address], many) == many
+    assert "too large" in caplog.text
+
+
 @pytest.mark.parametrize("send", SENT)
 def test_a_generated_default_a_tag_and_a_list_that_was_changed_in_place_travel(send):
     class Order(BaseModel):
@@ -96,7 +184,7 @@ def test_a_member_of_a_union_stays_that_member(send):
         barks: bool = True
 
     arrived = send(Annotated[Cat | Dog, Field(discriminator="kind")], Dog())
-    assert (arrived, arrived.model_fields_set) == (Dog(), {"kind"})
+    assert (arrived, arrived.model_fields_set) == (Dog(), set())
     by_field = Discriminator(lambda given: "dog" if "barks" in dict(given) else "cat")
     assert send(Annotated[Annotated[Cat, Tag("cat")] | Annotated[Dog, Tag("dog")], by_field], Dog()) == Dog()
 
@@ -179,7 +267,7 @@ def test_the_message_of_a_timer_keeps_its_zone_and_its_unset_fields():
             self.timers.set("visit", Visit(at=REPEATED), every="1h")
 
         def on_receive(self, message: Visit) -> None:
-            assert "coterie-exact" not in (self.record.headers or ())
+            assert {"coterie-exact", "coterie-unset"}.isdisjoint(self.record.headers or ())
             self.state += [str(message.at.tzinfo), *message.model_fields_set]
 
     with LocalActor(Calendar) as calendar:

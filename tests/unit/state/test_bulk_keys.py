@@ -10,7 +10,7 @@ import pytest
 from coterie.node.operations.actors_api import keys_document
 from coterie.node.operations.key_lines import read_any_line, read_line, read_usual_line, write_line
 from coterie.proto.formats import FORMAT_11, FORMAT_13, NEWEST_FORMAT
-from coterie.proto.record_batch import CLASS_HEADER, EXACT_HEADER
+from coterie.proto.record_batch import CLASS_HEADER, EXACT_HEADER, UNSET_HEADER
 from coterie.state.durable import key_queries
 from coterie.state.durable.commands import ChangeKey
 from coterie.state.durable.messages import MAX_DATA, TimerChange
@@ -103,7 +103,9 @@ def test_a_timer_with_other_bytes_takes_the_general_way(data):
 
 def test_an_exported_timer_keeps_the_time_zone_of_its_message():
     exact = '{"$coterie":"datetime","$value":"2027-07-04T09:00:00+02:00","$zone":"Europe/Berlin"}'
-    alarm = TimerChange("alarm", b'"2027-07-04T09:00:00+02:00"', {CLASS_HEADER: "datetime", EXACT_HEADER: exact}, at=START)
+    alarm = TimerChange(
+        "alarm", b'"2027-07-04T09:00:00+02:00"', {CLASS_HEADER: "datetime", EXACT_HEADER: exact, UNSET_HEADER: "[[],{}]"}, at=START
+    )
     carts = Replica()
     carts.do(ImportKeys("cart", [ImportedKey("ada", b"1", (alarm,))]))
     assert read_line(exported_both_ways(carts)[1].encode()).imported.timers == (alarm,)
