@@ -17,6 +17,7 @@ pytestmark = pytest.mark.ci
 effects: Counter[tuple[str, str]] = Counter()
 tokens: dict[str, str] = {}
 repaired: set[str] = set()
+resumed: set[str] = set()
 
 
 class SoldOut(HandlerFailed):
@@ -48,6 +49,9 @@ class Order(AsyncClusterActor[str]):
     async def place(self, how: str) -> None:
         if how != "nothing before":
             await self.node.step("charge", do, "charge", self.key)
+        if how == "skipped" and self.key not in resumed:
+            do("outage", self.key)
+            raise ConnectionError
         try:
             if how == "group":
                 async with asyncio.TaskGroup() as group:
@@ -62,8 +66,8 @@ class Order(AsyncClusterActor[str]):
                 raise
             self.state = "refunded"
 
-    async def relay(self, key: str) -> None:
-        await self.node.actor_named("order", Order, key=key).ask(Order.place, "callee")
+    async def relay(self, key: str, how: str = "callee") -> None:
+        await self.node.actor_named("order", Order, key=key).ask(Order.place, how)
 
     async def rotate(self) -> None:
         await self.node.step("charge", do, "charge", self.key, tokens.get(self.key, "first"))
@@ -110,6 +114,20 @@ def test_only_a_requeue_that_names_the_letter_runs_it(cluster, caller):
     cluster.requeue(eventually(lambda: operator.letters(key=caller)["letters"][0]["letter"]))
     eventually(lambda: order.state() == "refunded")
     assert (effects["charge", caller], effects["refund", caller]) == (1, 1)
+
+
+def test_a_letter_keeps_the_outcomes_of_an_ask_that_its_caller_has_run_again(cluster):
+    operator = cluster.actor_operator("order")
+    cluster.actor_named("order", Order, key="basket").tell(Order.relay, "again", "skipped")
+    eventually(lambda: effects["outage", "again"])
+    operator.skip(key="again")  # Its caller holds its outcomes from now on, and runs it again.
+    resumed.add("again")
+    letter = eventually(lambda: operator.letters(key="again")["letters"][0]["letter"])
+    eventually(lambda: operator.letters(key="basket")["letters"])  # The caller has got the error, and has ended.
+    repaired.add("again")
+    cluster.requeue(letter)
+    eventually(lambda: cluster.actor_named("order", Order, key="again").state() == "refunded")
+    assert (effects["charge", "again"], effects["refund", "again"]) == (1, 1)
 
 
 def test_a_rotated_token_is_no_failure(cluster):
