@@ -15,6 +15,7 @@ import pytest
 from coterie.state.durable.adoption import Adoption
 from tests.sim.programs import adopted
 from tests.sim.programs.adopted import AdoptedWorld, adopted_runs, adoption_programs, earlier_release
+from tests.sim.programs.asked import asked_programs
 from tests.sim.programs.bugs import BUGS
 from tests.sim.programs.check import inspections_for, judged, runs_of
 from tests.sim.programs.grammar import Program, failure_programs
@@ -60,6 +61,11 @@ def test_all_failing_programs_keep_their_paths_and_end(part: int) -> None:
 
 
 @pytest.mark.ci
+def test_an_ask_leaves_a_letter_only_if_a_wait_ends_it_after_its_work() -> None:
+    check(asked_programs()[:100], stride=17)
+
+
+@pytest.mark.ci
 def test_an_ask_that_is_no_longer_cancelled_gets_no_timeout_from_its_past() -> None:
     words = ('group(ask("a", "hangs", timeout=LIMIT), step("b", "refuses later"))\nfinally', '"works"')
     check(having(failure_programs(), *words), stride=1)
@@ -92,7 +98,7 @@ def test_a_call_misses_no_outcome_at_whichever_pass_of_its_loop_it_is_inspected(
 @pytest.mark.parametrize("name", BUGS)
 def test_the_programs_find_a_deliberate_bug(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     bug = BUGS[name]
-    chosen = having([*path_programs(), *waiting_programs(), *failure_programs()], *bug.words)
+    chosen = having([*path_programs(), *waiting_programs(), *failure_programs(), *asked_programs()], *bug.words)
     with monkeypatch.context() as patch:
         patch.setattr(bug.owner, bug.name, bug.value)
         found = next((run for program in chosen for run in runs_of(program) if run.violation.startswith(bug.violation)), None)

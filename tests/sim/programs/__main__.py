@@ -15,12 +15,19 @@ from pathlib import Path
 from typing import Final
 
 from tests.sim.programs.adopted import adopted_runs, adoption_programs, earlier_release
+from tests.sim.programs.asked import asked_programs
 from tests.sim.programs.check import Run, runs_of
 from tests.sim.programs.grammar import failure_programs
 from tests.sim.programs.path_grammar import path_programs
 from tests.sim.programs.waiting_grammar import waiting_programs
 
-SETS: Final = {"failures": failure_programs, "paths": path_programs, "waiting": waiting_programs, "adopted": adoption_programs}
+SETS: Final = {
+    "failures": failure_programs,
+    "paths": path_programs,
+    "waiting": waiting_programs,
+    "asks": asked_programs,
+    "adopted": adoption_programs,
+}
 
 
 def _runs(name: str, ids: tuple[str, ...], stride: int) -> Iterator[list[Run]]:

@@ -8,6 +8,7 @@ from coterie.durable.call.branches import CallBranches
 from coterie.durable.turns.cursor import Cursor
 from coterie.durable.turns.path_recorder import Recorder
 from coterie.durable.turns.waits import Waits
+from coterie.state.durable import requeues
 
 
 class Bug(NamedTuple):
@@ -26,6 +27,7 @@ _UNDOES: Final = 'step("undo", "works")\n'
 _RACES: Final = "asyncio.wait("
 # The call stays for the short sleep. One that returns for an outcome has reacted to it before it is at rest and could leave again.
 _WINS_IN_PROCESS: Final = 'nap("a", 100))\nb = asyncio.create_task(nap("b", 0.5))'
+_FAILS_AFTER_WORK: Final = 'step("first", "works")\nawait ask("a", "refuses")\n'
 
 BUGS: Final = {
     "new work is never held": Bug(Cursor, "is_done", True, "paid twice", ("if coin():", "pay old")),
@@ -37,4 +39,6 @@ BUGS: Final = {
     "a cancel never lands": Bug(Waits, "cancel", lambda _: None, "wrong cancel", ('step("a", "works")', "finally")),
     "a call leaves for good after an outcome": Bug(Waits, "_unused_outcomes", lambda _: [], "overslept", (_RACES, _WINS_IN_PROCESS)),
     "an ended task looks idle": Bug(CallBranches, "_is_handing_over", lambda *_: False, "overslept", (_RACES, "sleep(45)")),
+    "an ask leaves no letter": Bug(Waits, "was_surprised_by", lambda *_: False, "wrong letter", (_FAILS_AFTER_WORK,)),
+    "a bulk requeue runs an ask": Bug(requeues, "_why_alone", lambda *_: "", "wrong requeue", (_FAILS_AFTER_WORK,)),
 }

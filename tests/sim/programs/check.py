@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from tests.sim.programs import oracle
+from tests.sim.programs.asked import AskedWorld
 from tests.sim.programs.grammar import Program
 from tests.sim.programs.waiting_grammar import SWEPT_SCRIPTS
 from tests.sim.programs.waiting_world import SIGNAL_FAULTS, WaitingWorld
@@ -43,7 +44,7 @@ class Run(NamedTuple):
 
 def runs_of(program: Program, stride: int = 1) -> Iterator[Run]:
     """Run it without a fault, and then with one of every `stride` faults."""
-    kind = World if program.signals is None else WaitingWorld
+    kind = AskedWorld if program.is_ask else World if program.signals is None else WaitingWorld
     first = kind(program, Fault()).run()
     yield judged(first)
     for fault in _faults_for(first)[int(program.id, 16) % stride :: stride]:

@@ -52,11 +52,12 @@ class Program(NamedTuple):
     deployed: str = ""  # The text that replaces `text` at the fault of a run, if any.
     may_depart: bool = False  # Whether a retry may take another path, by chance or through its deploy.
     signals: Script | None = None  # The signals for the wait "a". It is None unless the program is in `waiting_grammar`.
+    is_ask: bool = False
 
     @property
     def id(self) -> str:
         signals = "" if self.signals is None else repr(self.signals)
-        return hashlib.sha256((self.source + self.deployed + signals).encode()).hexdigest()[:8]
+        return hashlib.sha256((self.source + self.deployed + signals + "ask" * self.is_ask).encode()).hexdigest()[:8]
 
     @property
     def after_deploy(self) -> Program:

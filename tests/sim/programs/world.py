@@ -347,7 +347,7 @@ class World:
         for name in (ORDER.actor, CALLEE):
             self.node.do(RegisterActor(name, most=2, keyed=True))
             self._start_worker(name)
-        self.node.send(ORDER.actor, mail_of(ORDER.actor, "go", "order-1", Plain, ORDER.key))
+        self.node.send(ORDER.actor, mail_of(ORDER.actor, "go", "order-1", Plain, ORDER.key, asks=self.program.is_ask))
         self._take_grants()
         self.loop.after(HORIZON, self._end)
 
@@ -465,9 +465,12 @@ class World:
     def _message_ended(self, ending: str) -> None:
         self.endings.append(ending)
         if self.endings == ["letter"]:
-            self.loop.after(PAUSE, self._do, ChangeLetters(ORDER.actor, "requeue", 1 << 30))
+            self.loop.after(PAUSE, self._requeue)
         else:
             self._end()
+
+    def _requeue(self) -> None:
+        self._do(ChangeLetters(ORDER.actor, "requeue", 1 << 30))
 
     def _cancel(self) -> None:
         journals = self.node.table.journals

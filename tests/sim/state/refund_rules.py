@@ -18,11 +18,11 @@ from coterie.state.durable.commands import Checkpoint, KeyCommit
 from coterie.state.durable.repairs import CancelMessage, CancelOutcome
 from tests.sim.state.key_rules import Place
 from tests.sim.state.order_rules import Job, OrderTruth
+from tests.sim.state.step_rules import DRIFT
 
 OUTAGE = "the courier is down"
 SHIPPED = "shipped"
 REFUNDED = "refunded"
-DRIFT = 0.8  # the least time that passes here while the clocks of the hosts show a second
 
 
 class Limit(StrEnum):

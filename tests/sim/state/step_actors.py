@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Any, TypeVar
 
-from coterie.actors.errors import HandlerFailed
+from coterie.actors.errors import HandlerFailed, Retry
 from coterie.actors.messages import Publish
 from coterie.durable.actor import AsyncClusterActor, ClusterActor
 from coterie.durable.turns.turn import CallPhase
@@ -132,7 +132,7 @@ class _Payer:
         key = f"{self.state.account} {self.node.uuid(payment.name)}"
         self._truth.begin_payment(attempt, payment)
         if payment.payee is None:
-            result = self.node.step(payment.name, self._bank(), attempt, payment, key)
+            result = self.node.step(payment.name, self._bank(), attempt, payment, key, attempt.token)
         else:
             address = self.node.actor_named(payment.payee[0], key=payment.payee[1] or None).using(
                 message_id=key if payment.has_id else None
@@ -143,13 +143,17 @@ class _Payer:
                 result = address.ask(type(self).pay, Old.Order(payment.value, rank), key)
         self._truth.got_result(attempt, payment, await result if isinstance(result, Coroutine) else result)
 
-    def _charge(self, attempt: Attempt, payment: Payment, key: str) -> int:
+    def _charge(self, attempt: Attempt, payment: Payment, key: str, token: str) -> int:
         self._kernel.seen["steps in threads"] += 1
         self._truth.begin_step(attempt, payment, key)
         blocking.sleep(self._world.duration())
         return self._end_charge(attempt, payment)
 
     def _end_charge(self, attempt: Attempt, payment: Payment) -> int:
+        if payment.postponements:
+            seconds = self._kernel.random.choice((0.05, 0.5, 2.0))
+            self._truth.postponed(attempt, payment, seconds)
+            raise Retry(after=seconds)
         self._truth.end_step(attempt, payment)
         self._perhaps_fail(payment)
         return attempt.number
@@ -185,7 +189,7 @@ class AsyncPayer(_Payer, AsyncClusterActor[Ledger]):
     def _bank(self) -> Any:
         return self._charge if self._kernel.chance(0.3) else self._acharge
 
-    async def _acharge(self, attempt: Attempt, payment: Payment, key: str) -> int:
+    async def _acharge(self, attempt: Attempt, payment: Payment, key: str, token: str) -> int:
         self._kernel.seen["steps in coroutines"] += 1
         self._truth.begin_step(attempt, payment, key)
         try:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 from collections import defaultdict
 from dataclasses import dataclass, field
 from functools import partial
@@ -15,7 +16,7 @@ from typing import Any
 from coterie.actors.errors import HandlerFailed
 from coterie.durable.turns.turn import CallPhase, Turn, TurnPhase
 from coterie.proto.command import STATE_TOPIC, decode_command
-from coterie.proto.dead_letter import PREFIX
+from coterie.proto.dead_letter import MAILBOX, PREFIX
 from coterie.proto.raft_messages import COMMAND, LogEntry
 from coterie.proto.record_batch import ORDER_HEADER, decode_timed
 from coterie.state.codec import decode
@@ -23,7 +24,7 @@ from coterie.state.durable.asks import Party
 from coterie.state.durable.commands import Checkpoint, KeyCommit, KeyCommits
 from coterie.state.durable.letters import Fate
 from coterie.state.durable.messages import SKIPPED, Identity, Message
-from coterie.state.durable.repairs import PauseActor, SkipMessage
+from coterie.state.durable.repairs import ChangeLetters, PauseActor, SkipMessage
 from coterie.state.state import SharedState
 from tests.sim.state.actor_rules import RULES, position
 from tests.sim.state.ask_rules import SNAPSHOT_EVERY
@@ -33,6 +34,7 @@ from tests.sim.state.truth import Truth
 
 REFUSAL = "refused on purpose"  # Each deliberate error of the application has this text.
 FUTILE = 6  # dead letters of a message in a row, although nothing has failed anew
+DRIFT = 0.8  # the least time that passes here while the clocks of the hosts show a second
 LONG_LOST = 1.2  # seconds after the first attempt of a later turn, from which on a call may reach no further step's function
 
 
@@ -50,6 +52,7 @@ class Payment:
     failures: int = 0  # that are still to come
     fails_before: int = 0  # a stage of its plan, or else at its end
     refuses: bool = False  # Whether those failures are deliberate errors.
+    postponements: int = 0  # A step will still raise `Retry` so many times.
     plan: list[list[Leg]] | None = None  # the legs of one stage run at once
     children: list[Payment] = field(default_factory=list)
 
@@ -59,12 +62,15 @@ class Payment:
     is_final: bool = False  # Its error stays, since it came after the callee's own work, or work of the caller has followed it.
     is_confirmed: bool = False  # to the sender of a root
     has_begun: bool = False  # some attempt has begun a payment
+    has_letter: bool = False  # Its caller has got an error, so only the requeue of its letter may run it again.
+    postponed: tuple[Turn, float] | None = None  # The turn in which a step has last raised `Retry`, and the end of that wait.
     requeues: int = 0
     futile: int = 0
 
     @property
-    def root(self) -> Payment:
-        return self if self.parent is None else self.parent.root
+    def lineage(self) -> list[Payment]:
+        """This payment, and those above it in its tree."""
+        return [self] if self.parent is None else [self, *self.parent.lineage]
 
     @property
     def has_worked(self) -> bool:
@@ -84,9 +90,11 @@ class Attempt:
     message: Payment
     turn: Turn
     stored: Message
+    token: str  # This input of all its steps changes once in a run.
     paid: set[Payment] = field(default_factory=set)
-    errors: list[Payment] = field(default_factory=list)
+    errors: dict[Payment, Exception] = field(default_factory=dict)
     has_ended: bool = False
+    has_passed_on: bool = False  # Whether it has ended with the error of a payment.
     replaced_at: float = math.inf  # when a later turn began an attempt at its message
     late: set[Payment] = field(default_factory=set)  # the payments that it has reached long after that
     is_outdated: bool = False  # its timer was replaced before the message began a payment
@@ -111,6 +119,8 @@ class StepTruth(Truth):
         self._latest: dict[Place, Attempt] = {}
         self._booked: defaultdict[Place, list[int]] = defaultdict(list)
         self._uuids: dict[str, Payment] = {}
+        self._refusals: dict[tuple[Place, int, int], Attempt] = {}  # The attempts with deliberate errors, by place, `seq` and turn.
+        self._asks_with_letters: set[tuple[str, str, str, str]] = set()  # Each has its actor, key, topic and `seq`.
 
     def report(self, text: str) -> None:
         """Fail outside the current call, which would take that for its own failure."""
@@ -132,7 +142,7 @@ class StepTruth(Truth):
             Message(index, int((headers or {}).get(ORDER_HEADER, 0)), topic, len(records) + 1, self._world.wall(), data, headers)
         )
         if topic == RULES.letters:
-            root = self.payments[int(data)]
+            root = self.payments[int(re.search(rb'(?:^|"value":)(\d+)', data)[1])]
             reason = headers[PREFIX + "reason"]
             self._kernel.seen["skipped messages" if reason == SKIPPED else "dead letters"] += 1
             if "PlannedError" in reason:
@@ -154,7 +164,12 @@ class StepTruth(Truth):
         command = decode(encoded.op, encoded.data)
         grants = actors.keyed[command.actor].grants if isinstance(command, KeyCommits) else {}
         before = [(grant, grant.commit) for grant in grants.values()]
+        is_bulk_requeue = isinstance(command, ChangeLetters) and command.action == "requeue"
+        spared = self._letters_of_asks(command.actor) if is_bulk_requeue else []
         super()._apply(record, new)
+        if spared:
+            self._kernel.seen["bulk requeues beside letters of asks"] += 1
+            self._kernel.require(spared == self._letters_of_asks(command.actor), f"bulk: {command} has run the letter of an ask")
         if isinstance(command, Checkpoint) and actors[command.actor].revision == self.commands:
             self._stored((command.actor, ""), command)
         elif isinstance(command, KeyCommits):
@@ -173,6 +188,33 @@ class StepTruth(Truth):
             self._kernel.seen["snapshots with journals or letters"] += 1
             self.state = SharedState.restored(self.state.snapshot())
 
+    def _letters_of_asks(self, name: str) -> list[int]:
+        letters = self.state.actors.open_letters[name].items()
+        return [each.id for _, each in letters if (name, each.key, each.topic, each.headers[PREFIX + "seq"]) in self._asks_with_letters]
+
+    def _check_letters_of_asks(self, place: Place, commit: Checkpoint | KeyCommit) -> None:
+        """Check that an ask leaves a letter exactly if it passes on the error of a payment after another one has succeeded."""
+        kernel = self._kernel
+        turn = commit.token if isinstance(commit, Checkpoint) else commit.grant
+        topic = MAILBOX + place[0]
+        letters = [each.headers for each in commit.outputs if each[:2] == ("publish", RULES.letters)]
+        for seq, reply in commit.replies.items():
+            has_letter = any((each[PREFIX + "topic"], each[PREFIX + "seq"]) == (topic, str(seq)) for each in letters)
+            attempt = self._refusals.get((place, seq, turn)) if reply.kind == "error" else None
+            if attempt is None or not attempt.has_passed_on:
+                kernel.require(not has_letter, f"letter: an ask to {place} leaves one with {reply}")
+                continue
+            message = attempt.message
+            # A callee may have succeeded while its reply is on the way. Both endings are then right.
+            has_paid = bool(attempt.paid) or any(each.effect and each.payee is None for each in message.children)
+            may_have_paid = has_paid or any(each.effect for each in message.children)
+            kernel.require(has_letter or not has_paid, f"letter: {message} has paid, and ends without one")
+            kernel.require(may_have_paid or not has_letter, f"letter: {message} leaves one, but has paid nothing")
+            if has_letter:
+                kernel.seen["letters of callees" if message.parent else "letters of outside asks"] += 1
+                message.has_letter = True
+                self._asks_with_letters.add((*place, topic, str(seq)))
+
     def _stored(self, place: Place, commit: Checkpoint | KeyCommit) -> None:
         kernel = self._kernel
         for step, result in commit.notes.results if commit.notes else ():
@@ -180,6 +222,7 @@ class StepTruth(Truth):
             self._take_effect(next(each for each in attempt.message.children if each.name == step.name), attempt)
         kernel.require(not (commit.notes and commit.notes.unused), f"repeat: {place} reports {commit.notes}")
         kernel.require("PathChanged" not in commit.error, f"repeat: {place} fails with {commit.error}")
+        self._check_letters_of_asks(place, commit)
         if commit.state is None:
             return
         ledger = json.loads(commit.state)
@@ -217,7 +260,7 @@ class StepTruth(Truth):
     # -- the application ----------------------------------------------------------------------------------------------------------
 
     def begin_attempt(self, message: Payment, key: str, turn: Turn) -> Attempt:
-        attempt = Attempt(self._world.number(), message, turn, turn.current)
+        attempt = Attempt(self._world.number(), message, turn, turn.current, self._world.token)
         self._kernel.note("app", "attempt", (attempt.number, message, turn.token, self._world.plan_of(message)))
         self._attempts[attempt.number] = self._latest[message.payee] = attempt
         name, own_key = message.payee
@@ -235,12 +278,17 @@ class StepTruth(Truth):
                 self._kernel.seen["callees run again" if message.parent.source else "callees of callees run again"] += 1
                 if message.effect is not None:
                     self.report(f"once: {message} arrives again after its success")
+                if message.has_letter and attempt.stored.asks:
+                    self.report(f"once: {message} has left a letter, and its caller runs it again")
         return attempt
 
     def attempt_failed(self, attempt: Attempt, error: Exception) -> None:
         message = attempt.message
         if isinstance(error, HandlerFailed):
             message.is_final |= message.has_begun
+            attempt.has_passed_on = error in attempt.errors.values()
+            turn = attempt.turn.grant if message.payee[1] else attempt.turn.token
+            self._refusals[message.payee, attempt.stored.seq, turn] = attempt
         else:
             self._kernel.seen["retries in place"] += message.has_worked
 
@@ -270,7 +318,7 @@ class StepTruth(Truth):
 
     def got_error(self, attempt: Attempt, payment: Payment, error: Exception) -> None:
         self._kernel.note("app", "has error", (attempt.number, payment))
-        attempt.errors.append(payment)
+        attempt.errors[payment] = error
         self._kernel.seen["skipped asks"] += SKIPPED in str(error)
         if not any(cause in str(error) for cause in (REFUSAL, SKIPPED)):
             self.report(f"reply: {payment} gets {error!r}")
@@ -279,13 +327,20 @@ class StepTruth(Truth):
         self._kernel.note("app", "fails", payment)
         self._kernel.seen["calls failed" if payment.payee else "steps failed"] += 1
         payment.failures -= 1
-        payment.root.futile = 0
+        for each in payment.lineage:
+            each.futile = 0
 
     def begin_step(self, attempt: Attempt, step: Payment, key: str) -> None:
         self._kernel.note("app", "step", (attempt.number, step))
         self._check_key(step, key)
         if step in attempt.late:
             self.report(f"fence: {step} begins, although the attempt {attempt.number} has lost its turn long before")
+        if step.postponed is not None:
+            turn, until = step.postponed
+            is_known = turn is attempt.turn or (turn.token < attempt.turn.token and self._has_ended_in_order(turn))
+            if is_known and self._kernel.now < until:
+                self.report(f"early: {step} runs {until - self._kernel.now:.3f} s before the end of its `Retry`")
+        self._kernel.seen["steps after a change of their input"] += any(each.token != attempt.token for each in attempt.message.runs)
         for other in step.runs:
             self._kernel.seen["steps run again"] += 1
             # A paused process may begin its step after its successor has.
@@ -302,6 +357,13 @@ class StepTruth(Truth):
         self._kernel.seen["steps that end during a stop"] += attempt.turn.phase is TurnPhase.CLOSING
         if step.failures:
             step.runs.remove(attempt)
+
+    def postponed(self, attempt: Attempt, step: Payment, seconds: float) -> None:
+        self._kernel.note("app", "postpones", (attempt.number, step, seconds))
+        self._kernel.seen["steps postponed"] += 1
+        step.postponements -= 1
+        step.postponed = attempt.turn, self._kernel.now + DRIFT * seconds
+        step.runs.remove(attempt)
 
     def timer_changed(self, place: Place) -> None:
         if (latest := self._latest.get(place)) is not None and latest.message.source == "timer":
@@ -332,12 +394,14 @@ class StepTruth(Truth):
     def finish(self) -> None:
         kernel = self._kernel
         for payment in self.payments.values():
-            received = {each for each in payment.children if each.effect or (each.payee is None and each.runs)}
+            kernel.require(payment.effect is not None or not payment.has_letter, f"money: the letter of {payment} is lost")
+            # The caller of a payment with a letter has got its error, and the operator answers for its effect.
+            received = {each for each in payment.children if (each.effect and not each.has_letter) or (each.payee is None and each.runs)}
             if payment.effect is not None and payment.payee is not None:
                 kernel.require(payment.effect.paid == received, f"money: {payment} has booked {payment.effect.paid}, but paid {received}")
             elif payment.source:
                 kernel.require(not payment.is_confirmed, f"money: {payment} is lost")
-                # An outside caller has got the error, and nothing can requeue its message.
+                # An outside caller has got the error, and its message has left no letter.
                 kernel.require(payment.source == "ask" or not received, f"money: {payment} has paid {received}, and never ends")
         for value in filter(None, self._timers.values()):
             kernel.require(self.payments[value].effect is not None, f"timer: {self.payments[value]} is lost")

@@ -4,13 +4,15 @@ An actor asks only those that follow it in `places`, so there are no circles. Ea
 
 It has the runners and the faults of `asks`, and adds blocking actors, whose real threads run one at a time. Messages come from callers,
 topics and timers. Calls use `gather` and `asyncio.TaskGroup`, refund after errors, and take idempotency keys from `uuid` and from
-generated defaults. Callees and steps fail for a while, and calls also raise deliberate errors.
+generated defaults. Callees and steps fail for a while, and calls also raise deliberate errors. Some steps raise `Retry`, and
+one input of all steps changes once.
 
 An operator requeues each dead letter with the real commands, also twice, late, or after dismissing it. It also skips, pauses and retries.
 Two of three seeds have `strict=False`. Two versions of the classes differ in keywords, defaults and the order of their branches.
 
 `step_rules` checks that no stored effect repeats, each payment is booked, and no outcome outlives its message. A step that has not failed
-may run again only after a lost turn. The letter of a replaced timer may run only if it had begun. `step_bugs.py` has the deliberate bugs.
+may run again only after a lost turn. The letter of a replaced timer may run only if it had begun. An ask must leave a letter exactly if it
+passes on an error after a payment, and no bulk requeue may run that letter. `step_bugs.py` has the deliberate bugs.
 
 Timeouts, periodic timers and `--afresh` are not covered. `make sim` runs this world for every seventh seed.
 """
@@ -18,6 +20,7 @@ Timeouts, periodic timers and `--afresh` are not covered. `make sim` runs this w
 from __future__ import annotations
 
 from collections.abc import Collection
+from functools import partial
 
 from coterie.durable.definition import CallOptions, _state_codec
 from tests.sim.state.actor_rules import RULES
@@ -58,6 +61,7 @@ class StepWorld(AskWorld):
         self.failing = random.choice((0.05, 0.15, 0.3))
         self.publishing = random.choice((0.0, 0.2))
         self.upgraded = 0.5
+        self.token = "first"
         self._rolls_back = False
         # The longer pause outlasts the run, unless the operator ends it.
         self.options = CallOptions(backoff=random.choice((0.1, 600.0))) if seed % 3 == 0 else CallOptions(strict=False)
@@ -73,6 +77,7 @@ class StepWorld(AskWorld):
     def _begin(self) -> None:
         super()._begin()
         self.operator.watch()
+        self.kernel.after(self.kernel.between(0.0, self.fault_seconds), partial(setattr, self, "token", "second"))
 
     def new_process(self, node: StateNode, name: str) -> StepProcess:
         return StepProcess(node, name)
@@ -96,6 +101,8 @@ class StepWorld(AskWorld):
             payment.failures = self.kernel.random.choice((1, 1, 2, 3))
             payment.fails_before = self.kernel.random.randrange(4)
             payment.refuses = payment.payee is not None and self.kernel.chance(0.6)
+        if payment.payee is None and self.kernel.chance(0.1):
+            payment.postponements = self.kernel.random.choice((1, 1, 2))
         self.truth.payments[payment.value] = payment
         return payment
 
