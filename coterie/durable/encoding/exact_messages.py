@@ -45,7 +45,7 @@ def as_sent(message: object, encoded: Encoded) -> Encoded:
 
 
 def with_details(encoded: Encoded, details: dict[str, str], subject: str) -> Encoded:
-    """Add each header that fits beside the data, and warn of `subject` if one doesn't."""
+    """Add each header that fits beside the data. A warning names `subject`."""
     room = MAX_DATA - len(encoded.data)
     for name, text in details.items():
         if (size := len(text.encode())) > room:

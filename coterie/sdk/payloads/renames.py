@@ -1,4 +1,4 @@
-"""Reads values, and refuses those in which a renamed field would take its default.
+"""Reads values, and refuses those in which a field seems renamed.
 
 Data doesn't fit if one instance drops a stored field while another of its fields takes its default. The rule needs nothing from the
 writer, so it also serves the data of earlier releases. Every feature that stores values reads them through this module.

@@ -1,4 +1,4 @@
-"""Names the unset fields of a value's models, and marks them as unset in its copy.
+"""Names the unset fields of a value's models, and marks them in its copy.
 
 The names travel beside the whole JSON. So the reader gets the sender's values, and can tell an unset field from one that the sender lacks.
 `docs/internals/formats.md` describes the form of the names.

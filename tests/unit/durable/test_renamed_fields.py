@@ -17,13 +17,16 @@ from coterie import ClusterActor, RejectRecord, UndecodablePayload
 from coterie.durable.definition import ActorClass
 from coterie.durable.encoding.codec import Classes
 from coterie.durable.encoding.methods import encode_content
-from coterie.durable.encoding.rows import RowCodec
-from coterie.durable.encoding.signals import encode_signal
-from coterie.durable.encoding.state import StateCodec
-from coterie.proto.record_batch import CLASS_HEADER
-from coterie.taskqueue.tasks.task_codec import TaskCodec
 from coterie.testing import LocalActor
-from tests.unit.durable.test_unknown_fields import PLACES, TAGGED_PLACES, call, shop
+from tests.support.values import (
+    PLACES,
+    PLAIN_WAYS,
+    TAGGED_PLACES,
+    WAYS,
+    as_message,
+    shop,
+    task,
+)
 
 REMEDY = r"'cents'.*Payment\.amount.*__former_fields__"
 
@@ -43,49 +46,6 @@ KINDS = {
 
 def payment(*fields, kind="dataclass", **former):
     return KINDS[kind](body(fields, former))
-
-
-def argument(hint, message):
-    return ActorClass(shop(hint)).reader.read(*message).content.args[0]
-
-
-def task(hint):
-    def pay(payment: hint) -> hint: ...
-
-    return TaskCodec("pay", pay, {})
-
-
-def as_message(old, value, new):
-    return ActorClass(shop(new)).reader.read(*encode_content(None, value)).content
-
-
-def as_signal(old, value, new):
-    data, label = encode_signal("paid", value)
-    return Classes(new).decode(data, {CLASS_HEADER: label})
-
-
-def as_state(old, value, new, only_reads=False):
-    return StateCodec(new).load(StateCodec(old).encode(value)[0], lambda stored: stored, only_reads)
-
-
-def as_row(old, value, new):
-    writer, reader = (RowCodec("payments", True, each, lambda stored: stored) for each in (old, new))
-    return reader.load(writer.encode_id("a"), writer.encode(value), only_reads=True)
-
-
-WAYS = {
-    "argument": lambda old, value, new: argument(new, call(old, value)),
-    "reply": lambda old, value, new: Classes(new).decode_reply(*Classes(old).encode_reply(value)),
-    "state": as_state,
-    "read state": lambda *given: as_state(*given, only_reads=True),
-    "row": as_row,
-}
-PLAIN_WAYS = {
-    "message": as_message,
-    "signal": as_signal,
-    "task": lambda old, value, new: task(new).decode(task(old).encode((value,), {}))[0][0],
-    "result": lambda old, value, new: task(new).decode_result(task(old).encode_result(value)),
-}
 
 
 def check(way, kind, place):

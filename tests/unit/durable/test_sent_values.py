@@ -18,8 +18,15 @@ from coterie.durable.definition import ActorClass
 from coterie.durable.encoding.methods import encode_content
 from coterie.taskqueue.tasks.task_codec import TaskCodec
 from coterie.testing import LocalActor
-from tests.unit.durable.test_renamed_fields import PLAIN_WAYS, WAYS, as_message, task
-from tests.unit.durable.test_unknown_fields import PLACES, TAGGED_PLACES, shop
+from tests.support.values import (
+    PLACES,
+    PLAIN_WAYS,
+    TAGGED_PLACES,
+    WAYS,
+    as_message,
+    shop,
+    task,
+)
 
 LISBON = ZoneInfo("Europe/Lisbon")
 REPEATED = datetime(2027, 10, 31, 1, 30, tzinfo=LISBON, fold=1)

@@ -1,12 +1,8 @@
 """A receiver names each field of a message or a reply that its own classes lack."""
 
 import codecs
-import dataclasses
 import json
-from collections import deque
-from datetime import datetime
 from typing import Literal, NamedTuple
-from zoneinfo import ZoneInfo
 
 import attrs
 import msgspec
@@ -14,17 +10,18 @@ import pydantic
 import pytest
 from typing_extensions import TypedDict
 
-from coterie import ClusterActor, RejectRecord
+from coterie import RejectRecord
 from coterie.durable.definition import ActorClass
-from coterie.durable.encoding.methods import MethodCall, encode_content
+from coterie.durable.encoding.methods import encode_content
 from coterie.durable.encoding.replies import replies_of, reply_decoder
 from coterie.state.durable.messages import Output
-
-NOON = datetime(2027, 1, 1, 12, tzinfo=ZoneInfo("Europe/Lisbon"))
-
-
-def data_class(name, bases=(), **fields):
-    return dataclasses.make_dataclass(name, fields.items(), bases=bases, frozen=True)
+from tests.support.values import (
+    PLACES,
+    TAGGED_PLACES,
+    call,
+    data_class,
+    shop,
+)
 
 
 def model(name, **fields):
@@ -41,41 +38,8 @@ KINDS = {
 }
 
 
-def inside(box, item):
-    return box, box(item=item)
-
-
-PLACES = {
-    "alone": lambda cls, item: (cls, item),
-    "optional": lambda cls, item: (cls | None, item),
-    "union": lambda cls, item: (list[cls | int], [1, item]),
-    "dict": lambda cls, item: (dict[str, list[cls]], {"ada": [item, item]}),
-    "row": lambda cls, item: (tuple[int, cls], (1, item)),
-    "dataclass": lambda cls, item: inside(data_class("Box", item=cls), item),
-    "named tuple": lambda cls, item: inside(NamedTuple("Box", [("item", cls)]), item),
-}
-TAGGED_PLACES = {
-    "zone": lambda cls, item: (tuple[datetime, cls], (NOON, item)),
-    "deque": lambda cls, item: (deque[cls], deque([item], maxlen=3)),
-    "pairs": lambda cls, item: (dict[tuple[int, int], cls], {(1, 2): item}),
-}
-
-
-def shop(hint):
-    class Shop(ClusterActor[None]):
-        def on_receive(self, message: hint) -> hint: ...
-        def add(self, item: hint = None, *more: hint, **named: hint) -> None: ...
-
-    return Shop
-
-
 def unknown(hint, data, headers=None, from_topic=False):
     return ActorClass(shop(hint)).reader.read(data, headers, from_topic).unknown
-
-
-def call(hint, *args, **kwargs):
-    cls = shop(hint)
-    return encode_content(cls, MethodCall(cls.add, args, kwargs))
 
 
 @pytest.mark.parametrize("kind", KINDS)
