@@ -58,7 +58,7 @@ from coterie.sdk.futures import AsyncStream, resolved
 from coterie.sdk.link import Link, R, child_role
 from coterie.sdk.shared.cache_client import CacheClient
 from coterie.service.base import ClusterBase
-from coterie.service.records import encode_many, encode_value
+from coterie.service.records import encode_many, encode_value, numbers_of_record, numbers_of_records
 from coterie.service.registration import REGISTER_PATIENCE
 from coterie.service.supervisor import ClusterSupervisor
 from coterie.stores import AsyncStore
@@ -229,6 +229,8 @@ class AsyncCluster(AsyncNaming, ClusterBase):
         if self._functions.receivers.registering:
             await self._registered()
         content, class_name = encode_value(data, topic, self._functions)
+        if (numbers := numbers_of_record(topic, data)).numbering:
+            await numbers.acheck(lambda: self.ref, timeout)
         return await self._ask(Publish(topic, content, acks, message_id, headers, timeout, class_name))
 
     async def broadcast(self, name: str, message: Any, *, timeout: Duration | None = None) -> None:
@@ -269,7 +271,10 @@ class AsyncCluster(AsyncNaming, ClusterBase):
         """
         if self._functions.receivers.registering:
             await self._registered()
-        return await self._ask(encode_many(PublishMany(topic, data, acks, timeout), self._functions))
+        given = PublishMany(topic, data, acks, timeout)
+        message = encode_many(given, self._functions)
+        await numbers_of_records(topic, given.data).acheck(lambda: self.ref, timeout)
+        return await self._ask(message)
 
     async def write(self, op: str, data: bytes = b"", *, timeout: Duration | None = None) -> bytes:
         """Run `handle_write(op, data)` on the leader.

@@ -49,7 +49,7 @@ from coterie.sdk.link import Link, first_call
 from coterie.sdk.link.connector import Connector
 from coterie.sdk.link.start import awaits_node
 from coterie.service.base import ClusterBase
-from coterie.service.records import encode_many, encode_value
+from coterie.service.records import encode_many, encode_value, numbers_of_record, numbers_of_records
 from coterie.service.supervisor import ClusterSupervisor, SupervisorRef
 
 if TYPE_CHECKING:
@@ -209,6 +209,8 @@ class Cluster(Naming, ClusterBase):
             NotDelivered: The record was published, but the handlers of some members have not processed it. Only with `acks="all"`.
         """
         content, class_name = encode_value(data, topic, self._functions)
+        if (numbers := numbers_of_record(topic, data)).numbering:
+            numbers.check(lambda: self.ref, timeout)
         return self.__link(timeout).ask(Publish(topic, content, acks, message_id, headers, timeout, class_name))
 
     def broadcast(self, name: str, message: Any, *, timeout: Duration | None = None) -> None:
@@ -289,7 +291,10 @@ class Cluster(Naming, ClusterBase):
         Returns:
             The positions of the records, from `first_seq` to `last_seq`.
         """
-        return self.__link(timeout).ask(encode_many(PublishMany(topic, data, acks, timeout), self._functions))
+        given = PublishMany(topic, data, acks, timeout)
+        message = encode_many(given, self._functions)
+        numbers_of_records(topic, given.data).check(lambda: self.ref, timeout)
+        return self.__link(timeout).ask(message)
 
     def write(self, op: str, data: bytes = b"", *, timeout: Duration | None = None) -> bytes:
         """Run `handle_write(op, data)` on the leader. You can call this on any node.

@@ -25,8 +25,10 @@ from coterie.sdk.futures import AsyncStream, resolved
 from coterie.sdk.link import first_call
 from coterie.sdk.link.batching import Batcher
 from coterie.sdk.payloads import encoder
+from coterie.sdk.payloads.numbering import numbering_at
 from coterie.sdk.payloads.renames import decoder
 from coterie.sdk.shared.map_copy import PATIENCE, Load, MapCopies, MapCopy, undecodable
+from coterie.sdk.shared.number_checks import Numbers
 from coterie.sdk.shared.views import Change, Deleted, Entry, Expired, Put, Snapshot, Values, View, Watch
 from coterie.state import checks, codec, commands
 from coterie.state.messages import StateRead, request
@@ -52,11 +54,18 @@ class _Requests(Generic[T]):
         self._encode, self._decode = encoder(kind), decoder(kind)
         self._view: View[T] = View(self._load)
         self._copy: MapCopy | None = None
+        self._found_numbers: Numbers | None = None
         self._starting = ProcessLock()
         _maps.add(self)
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.name!r})"
+
+    @property
+    def _numbers(self) -> Numbers:
+        if self._found_numbers is None:  # The type may name classes that are defined after the map.
+            self._found_numbers = Numbers("map", self.name, numbering_at("value", self._kind))
+        return self._found_numbers
 
     # -- messages and answers -------------------------------------------------------------------------------------------------
 
@@ -118,6 +127,7 @@ class _Requests(Generic[T]):
         return copy
 
     def _load(self) -> None:
+        self._numbers.check_briefly(self._node)
         self._copied().ask(Load())
 
     def _behind(self, revision: int, timeout: Duration | None) -> list[LightFuture]:
@@ -167,6 +177,7 @@ class Map(_Requests[T]):
 
     def entry(self, key: str, *, timeout: Duration | None = None) -> Entry[T] | None:
         """Return the value of a key with its revision, or None."""
+        self._numbers.check(self._node, timeout)
         return self._entry(key, first_call.within(timeout, self._node).ask(self._read("get", key, timeout)))
 
     def put(self, key: str, value: T, if_revision: int | None = None, ttl: Any = None, *, timeout: Duration | None = None) -> int:
@@ -183,7 +194,9 @@ class Map(_Requests[T]):
             NoQuorum, Overloaded: Nothing was changed.
             Indeterminate: The change may or may not take effect.
         """
-        return self._change(self._put(key, value, if_revision, ttl), timeout)
+        command = self._put(key, value, if_revision, ttl)
+        self._numbers.check(self._node, timeout)
+        return self._change(command, timeout)
 
     def delete(self, key: str, if_revision: int | None = None, *, timeout: Duration | None = None) -> bool:
         """Delete a key. Returns whether it existed. The errors are those of `put`."""
@@ -196,10 +209,12 @@ class Map(_Requests[T]):
 
     def items(self, prefix: str = "", *, timeout: Duration | None = None) -> list[tuple[str, T]]:
         """Return (key, value) for all keys that begin with `prefix`, sorted."""
+        self._numbers.check(self._node, timeout)
         return self._items(first_call.within(timeout, self._node).ask(self._read("items", prefix, timeout)))
 
     def watch(self) -> Watch[T]:
         """Return the map and then its changes, as an iterator. See `Watch`."""
+        self._numbers.check_briefly(self._node)
         return shutdown.end_with_server(Watch(self._copied()))
 
     def _change(self, command: commands.PutKey | commands.Delete, timeout: Duration | None) -> int:
@@ -225,6 +240,7 @@ class AsyncMap(_Requests[T]):
         Only the first call waits. See `Map.view`.
         """
         if not self._view._loaded:
+            await self._numbers.acheck_briefly(self._node)
             await resolved(self._copied().ask(Load(), block=False))
         return self._view
 
@@ -241,11 +257,14 @@ class AsyncMap(_Requests[T]):
 
     async def entry(self, key: str, *, timeout: Duration | None = None) -> Entry[T] | None:
         """Return the value of a key with its revision, or None."""
+        await self._numbers.acheck(self._node, timeout)
         return self._entry(key, await self._ask(self._read("get", key, timeout)))
 
     async def put(self, key: str, value: T, if_revision: int | None = None, ttl: Any = None, *, timeout: Duration | None = None) -> int:
         """Set a key, and return the new revision. See `Map.put`."""
-        revision = self._revision(key, await self._batcher.apply(self._put(key, value, if_revision, ttl), to_seconds(timeout)))
+        command = self._put(key, value, if_revision, ttl)
+        await self._numbers.acheck(self._node, timeout)
+        revision = self._revision(key, await self._batcher.apply(command, to_seconds(timeout)))
         for seen in self._behind(revision, timeout):
             await resolved(seen)
         return revision
@@ -264,6 +283,7 @@ class AsyncMap(_Requests[T]):
 
     async def items(self, prefix: str = "", *, timeout: Duration | None = None) -> list[tuple[str, T]]:
         """Return (key, value) for all keys that begin with `prefix`, sorted."""
+        await self._numbers.acheck(self._node, timeout)
         return self._items(await self._ask(self._read("items", prefix, timeout)))
 
     def watch(self) -> AsyncStream[Change[T]]:
@@ -273,6 +293,7 @@ class AsyncMap(_Requests[T]):
         """
 
         async def opened() -> Watch[T]:
+            await self._numbers.acheck_briefly(self._node)
             return shutdown.end_with_server(Watch(self._copied()))
 
         return AsyncStream(opened)

@@ -43,7 +43,9 @@ from coterie.sdk.calls import shutdown
 from coterie.sdk.futures import resolved, waker
 from coterie.sdk.link import Link, first_call
 from coterie.sdk.payloads import encoder
+from coterie.sdk.payloads.numbering import numbering_at
 from coterie.sdk.payloads.renames import decoder
+from coterie.sdk.shared.number_checks import Numbers
 from coterie.state import checks, codec, commands, work_origin
 from coterie.state.limits import UNLIMITED
 from coterie.state.messages import MAX_BATCH_BYTES, AppliedBatch, StateRead, request, request_encoded
@@ -105,9 +107,16 @@ class _Requests(Generic[T]):
         self._kind = kind
         self._encode: Callable[[T], bytes] = encoder(kind)
         self._decode: Callable[[bytes], T] = decoder(kind)
+        self._found_numbers: Numbers | None = None
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.name!r})"
+
+    @property
+    def _numbers(self) -> Numbers:
+        if self._found_numbers is None:  # The type may name classes that are defined after the store.
+            self._found_numbers = Numbers("store", self.name, numbering_at("value", self._kind))
+        return self._found_numbers
 
     def _checked(self, keys: Iterable[str]) -> list[str]:
         if isinstance(keys, str):
@@ -195,6 +204,7 @@ class Store(_Requests[T]):
             ttl: Remove the key after this time.
             final: Keep this value until it is deleted, expires or is dropped.
         """
+        self._numbers.check(self._node)
         return self._apply(self._put(key, value, ttl, final)) != commands.NOTHING
 
     def get(self, key: str) -> T | None:
@@ -203,6 +213,7 @@ class Store(_Requests[T]):
 
     def get_many(self, keys: Iterable[str], *, timeout: Duration | None = None) -> dict[str, T]:
         """Return {key: value} for those of the keys that have a value."""
+        self._numbers.check(self._node, timeout)
         found: dict[str, T] = {}
         for wanted in _slices(self._checked(keys)):
             while wanted:
@@ -276,6 +287,7 @@ class AsyncStore(_Requests[T]):
 
     async def put(self, key: str, value: T, ttl: Duration | None = None, *, final: bool = False) -> bool:
         """Set a key, unless it has a final value. See `Store.put`."""
+        await self._numbers.acheck(self._node)
         return await self._apply(self._put(key, value, ttl, final)) != commands.NOTHING
 
     async def get(self, key: str) -> T | None:
@@ -284,6 +296,7 @@ class AsyncStore(_Requests[T]):
 
     async def get_many(self, keys: Iterable[str], *, timeout: Duration | None = None) -> dict[str, T]:
         """Return {key: value} for those of the keys that have a value."""
+        await self._numbers.acheck(self._node, timeout)
         found: dict[str, T] = {}
         for wanted in _slices(self._checked(keys)):
             while wanted:
@@ -420,6 +433,7 @@ class StoreWatch(Generic[T]):
         if isinstance(answer.error, _PASSING) or node_ended:
             self._ask_at = time.monotonic() + PAUSE
             return []
+        self._store._numbers.check_briefly(self._store._node)
         found = []
         for key, content, revision in msgpack.unpackb(answer.get())[0]:
             if revision > self._seen.get(key, math.inf):
@@ -451,6 +465,8 @@ class AsyncStoreWatch(Generic[T]):
             woken, watch._wake = waker()  # before the check, so that no event goes unnoticed
             if watch._events.empty():
                 await asyncio.wait([woken], timeout=patience)
+            if not watch._events.empty():  # The check in `_take` then doesn't block the event loop.
+                await watch._store._numbers.acheck_briefly(watch._store._node)
             found = watch._take(0)
             if found or watch._is_over(until):
                 return found
@@ -515,6 +531,7 @@ class Group(Generic[T]):
 
         If the group has a part with this name, it keeps that one.
         """
+        self._store._numbers.check(self._store._node)
         return self._store._apply(self._requests.add(name, value)) == _COMPLETE
 
     def add_and_put(self, name: str, part: T, key: str, value: T, ttl: Duration | None = None) -> bool:
@@ -523,6 +540,7 @@ class Group(Generic[T]):
         Small values share one commit. If the part is refused, the value may be stored.
         """
         store = self._store
+        store._numbers.check(store._node)
         put = store._put(key, value, ttl, final=True)
         if len(put.content) > MAX_BATCH_BYTES:
             store._apply(put)
@@ -539,6 +557,7 @@ class Group(Generic[T]):
 
         The end of the block closes the group. If the block raises or its process dies, the next caller gets the parts instead.
         """
+        self._store._numbers.check(self._store._node)
         with self._store._lock(self._requests.lock):
             parts = self._parts()
             yield parts
@@ -574,6 +593,7 @@ class AsyncGroup(Generic[T]):
 
     async def add(self, name: str, value: T) -> bool:
         """Add a part. Returns whether the group is complete and not yet closed."""
+        await self._store._numbers.acheck(self._store._node)
         return await self._store._apply(self._requests.add(name, value)) == _COMPLETE
 
     @contextlib.asynccontextmanager
@@ -582,6 +602,7 @@ class AsyncGroup(Generic[T]):
 
         Use it as `async with group.claim() as parts`. See `Group.claim`.
         """
+        await self._store._numbers.acheck(self._store._node)
         async with self._store._lock(self._requests.lock):
             parts = await self._parts()
             yield parts

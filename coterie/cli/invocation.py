@@ -21,6 +21,7 @@ SECTIONS: Final = {
         "jobs",
         "locks",
         "stores",
+        "numbers",
         "cache",
         "events",
         "raft",

@@ -1,4 +1,4 @@
-"""The commands for maps, stores and locks."""
+"""The commands for maps, stores, numbers and locks."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import base64
 import contextlib
 import json
 import os
+import re
 import signal
 import stat
 import subprocess
@@ -22,6 +23,7 @@ from coterie.cli.cluster import fetch_figures, follow, refusal
 from coterie.cli.data import MAX_INPUT, read_argument
 from coterie.cli.flags import OUTPUT, REPLICAS, TLS, TOKEN, combine, command, examples, flag, take_choice, target_options
 from coterie.cli.output import REFUSED, CommandError, Document, as_table, format_value, print_json, print_line, print_result
+from coterie.proto import number_keys
 
 # Exit codes of `coterie lock` besides those of the command; `timeout` and shells use the same.
 NOT_FREE: Final = 124
@@ -200,6 +202,37 @@ def stores(target: Target, output: str | None) -> None:
     if found is None:
         raise CommandError("the status lacks the stores, because a node is too busy; see `coterie status`", REFUSED)
     print_answer({"Stores": found}, "stores_view", output)
+
+
+# -- numbers ----------------------------------------------------------------------------------------------------------------------
+
+
+@click.group("numbers")
+def numbers() -> None:
+    """Accept new numbers of enums and named tuples."""
+
+
+@numbers.command("accept", epilog=examples("numbers accept", "actor order 3fa9c1d2", "topic orders.paid 3fa9c1d2 70b4e611"))
+@click.argument("kind", type=click.Choice(number_keys.KINDS))
+@click.argument("name")
+@click.argument("codes", nargs=-1, required=True, metavar="CODE...")
+@target_options("15s")
+@OUTPUT
+def accept_numbers(target: Target, kind: str, name: str, codes: Sequence[str], output: str | None) -> None:
+    """Let refused code record its new numbers.
+
+    The code's error has the whole command.
+    Stored values are not converted, so they take the new meaning. Stop the earlier code first: a running process continues to use it.
+    Exit code 1: no numbers are recorded for NAME.
+    """
+    if wrong := next((code for code in codes if not re.fullmatch("[0-9a-f]{8}", code)), None):
+        raise CommandError(f"{wrong!r:.80} is no code of a renumbering; copy the command from the error")
+    what = f"accept {kind} {name}"
+    key = number_keys.record_key(kind, name)
+    if all(item["key"] != key for item in _get(target, f"/map?{_query(map=number_keys.MAP, prefix=key)}", what)["items"]):
+        raise CommandError(f"the {kind} {name!r} has recorded no numbers; see `coterie map list {number_keys.MAP}`", REFUSED)
+    answer = _post(target, "map-put", {"map": number_keys.MAP, "key": number_keys.acceptance_key(kind, name), "value": list(codes)}, what)
+    print_result(answer, f"{kind} {name}: accepted", output)
 
 
 # -- locks ------------------------------------------------------------------------------------------------------------------------
@@ -415,4 +448,4 @@ def _forwarded(group: int) -> Iterator[list[int]]:
             signal.signal(number, handler)
 
 
-COMMANDS: Final = (map_commands, stores, locks, lock)
+COMMANDS: Final = (map_commands, stores, numbers, locks, lock)

@@ -28,6 +28,7 @@ from coterie.durable.running.named_runner import GrantedTurn, NamedRunner
 from coterie.durable.running.tenure import LOG, Tenure
 from coterie.proto.packing import pack
 from coterie.sdk.shared.keeper import LeaveLock, Take, TaskLock
+from coterie.sdk.shared.number_checks import Numbers
 from coterie.state.codec import decode_result
 from coterie.state.commands import Refused
 from coterie.state.durable.key_queries import MAX_PAGE, decode_key_page, needs_retry
@@ -100,6 +101,7 @@ class ClassHost(HandlerActor):
         self._offer = offer
         self._peers = peers
         self._definition = definition
+        self._numbers = Numbers("actor", offer.name, definition.numbering())
         self._engine = engine
         self._left_at = math.inf
         self._ends_pauses = offer.ends_pauses  # If true, the next turn retries failed messages at once. The first turn clears this flag.
@@ -196,6 +198,7 @@ class ClassHost(HandlerActor):
         try:
             with expecting:
                 yield from self._register()
+            yield from self._check_numbers()
             yield from self._take_turns()
         except (_Leaving, pykka.ActorDeadError):
             self._answer(pykka.ActorDeadError(f"the registration of the actor {self.handler_name!r} has ended"))
@@ -268,6 +271,25 @@ class ClassHost(HandlerActor):
             if isinstance(result, Refused):
                 raise InvalidRequest(result.text)
             return
+
+    def _check_numbers(self) -> Routine[None]:
+        """Wait until the numbers of the class agree with the recorded ones.
+
+        Meanwhile this process takes no turn, so the messages stay in the mailbox, or go to processes with other code.
+        """
+        logged = ""
+        while (verdict := self._numbers.pending(lambda: self._engine.link, REGISTRATION_WAIT)) is not None:
+            try:
+                return (yield from self._wait(verdict))
+            except InvalidRequest as error:
+                if not (self.registered.done or self._offer.is_decorated):
+                    raise
+                if logged != str(error):
+                    LOG.error("this process can't run the actor %r: %s", self.handler_name, logged := str(error))
+            except CoterieError:  # The node logs and shows why the cluster doesn't answer.
+                pass
+            self._answer()
+            yield from self._pause(PAUSE)
 
     def _take_turns(self) -> Routine[None]:
         item, granted = self._queue()

@@ -356,6 +356,6 @@ class Decorators:
 
         def decode(name: str, data: bytes) -> object:
             task = self._functions.tasks.get(name)
-            return task.codec().decode_result(data) if task is not None else payloads.decoder()(data)
+            return task._decode(name, data) if task is not None else payloads.decoder()(data)
 
         return TaskResult(id, self._task_node, decode)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import attrs
@@ -16,6 +16,7 @@ from coterie.actors.errors import InvalidRequest
 from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.messages import Publish, PublishMany
 from coterie.actors.messages.fields import is_one_record
+from coterie.sdk.shared.number_checks import UNNUMBERED, Numbers
 from coterie.service.functions import Functions
 
 
@@ -65,6 +66,29 @@ def encode_many(message: PublishMany, functions: Functions) -> PublishMany:
             return attrs.evolve(message, data=list(map(encode, values)), class_names=names)
     data, names = zip(*[encode_value(value, message.topic, functions) for value in values], strict=True)
     return attrs.evolve(message, data=data, class_names=names)
+
+
+def numbers_of_record(topic: object, value: object) -> Numbers:
+    """Return the numbers that a publisher must check before it sends a value."""
+    cls: object = type(value)
+    if cls is bytes or (find := _numbering_finder(cls)) is None:
+        return UNNUMBERED
+    return Numbers("topic", topic, find(value)) if isinstance(topic, str) else UNNUMBERED
+
+
+def numbers_of_records(topic: object, values: Iterable[object]) -> Numbers:
+    """Like `numbers_of_record`, for the values of a `PublishMany`."""
+    listed = list(values)
+    return UNNUMBERED if set(map(type, listed)) <= {bytes} else numbers_of_record(topic, listed)
+
+
+@functools.lru_cache(maxsize=4096)
+def _numbering_finder(cls: type) -> Callable[[object], str] | None:
+    """Return None if no value of a class has numbers."""
+    with IMPORTING:
+        from coterie.sdk.payloads import COLLECTIONS
+        from coterie.sdk.payloads.numbering import BY_CLASS, numbering_at, numbering_of_value
+    return numbering_of_value if cls in COLLECTIONS or numbering_at(BY_CLASS, cls) else None
 
 
 @functools.lru_cache(maxsize=4096)

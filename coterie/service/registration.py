@@ -7,6 +7,7 @@ Their modules are imported on demand, so that a program without receivers starts
 from __future__ import annotations
 
 import contextlib
+import copy
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from fnmatch import fnmatchcase
@@ -17,7 +18,7 @@ import attrs
 import pykka
 
 from coterie.actors.config import Config
-from coterie.actors.errors import CoterieError, InvalidRequest, describe
+from coterie.actors.errors import CoterieError, InvalidRequest, NoQuorum, describe
 from coterie.actors.host_process import forks
 from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.messages import GetFailure, RegisterHandler
@@ -40,6 +41,7 @@ if TYPE_CHECKING:
 
 LOG: Final = Log("coterie.functions")
 REGISTER_PATIENCE: Final = 5.0  # seconds
+START_PATIENCE: Final = 60.0  # seconds
 HANDLER_PATIENCE: Final = 2.0  # seconds for handlers to finish their current records, while they can still use the cluster
 GRACE: Final = 10.0  # the same with `each="cluster"`, where another process would repeat the record
 
@@ -67,6 +69,7 @@ class Registration:
         self.config: Config | None = None  # of the latest start
         self._node = ""
         self._ref: Link | None = None  # of the node, while it runs
+        self._attached: LightFuture[Link] = LightFuture()  # the same, but it outlasts `detach`. A start replaces it
         self._given: list[object] = []  # the handlers in the application's configuration
         self._configured: list[TopicFunction] = []  # the node starts with them
         self._adding = forks.ProcessLock()  # actors register themselves from their own threads
@@ -133,7 +136,9 @@ class Registration:
         check_arguments(message)
         if is_actor_class(message.ref):
             return self._add_class(message, ref, succeeded()).registered
-        return self._add_instance(ActorFunction(message, self._loop, grace_of(message)), ref)
+        function = ActorFunction(message, self._loop, grace_of(message))
+        function.node = lambda: ref
+        return self._add_instance(function, ref)
 
     def start_classes(self, messages: Iterable[RegisterHandler]) -> None:
         """Register decorated classes, and wait only for those with topics."""
@@ -143,7 +148,7 @@ class Registration:
         created = []
         try:
             for message in messages:
-                host = self._add_class(message, ref, peers)
+                host = self._add_class(message, ref, peers, is_decorated=True)
                 created.append(host.created)
                 registered = host.registered
                 registered.on_done(partial(_log_refusal, message, registered))
@@ -166,14 +171,14 @@ class Registration:
         if not getattr(handler.actor, "takes_turns", False) and handler not in self._handlers:  # it is the application's own
             self._stop_class(name)
 
-    def _add_class(self, message: RegisterHandler, ref: Link, peers: LightFuture[None]) -> ClassHost:
+    def _add_class(self, message: RegisterHandler, ref: Link, peers: LightFuture[None], is_decorated: bool = False) -> ClassHost:
         with IMPORTING:
             from coterie.durable.definition import ActorClass, Offer
             from coterie.durable.host import ClassHost
             from coterie.durable.running.engine import Engine
 
         self._check_name(message.name, f"the class {message.ref.__qualname__}")
-        offer = Offer.of(message)
+        offer = Offer.of(message)._replace(is_decorated=is_decorated)
         if self.config is not None:
             offer = offer._replace(traces_keys=self.config.trace_keys, ends_pauses=self.config.development)
         definition = ActorClass(message.ref, message.args or (), message.kwargs, message.type, offer.calls)
@@ -290,9 +295,17 @@ class Registration:
 
     def add_topic(self, function: TopicFunction, works: bool) -> None:
         """Add a function. It starts now if the node runs, and this process `works`."""
-        self.topics[function.handler_name] = function
+        function = self.topics[function.handler_name] = copy.copy(function)  # the nodes of a `LocalCluster` share the original
+        function.node = self._await_node
         if works:
             self._start([function])
+
+    def _await_node(self) -> Link:
+        """Return the link. A function may get records before the start has ended."""
+        try:
+            return self._attached.get(timeout=START_PATIENCE)
+        except pykka.Timeout:
+            raise NoQuorum("the node has not started") from None
 
     def start_topics(self) -> None:
         """Start the functions with which the node has not started."""
@@ -365,6 +378,8 @@ class Registration:
     def configure(self, config: Config, works: bool) -> Config:
         """Return the configuration with a handler for each topic function."""
         self.config = config
+        if self._attached.done:
+            self._attached = LightFuture()
         given = config.app_handlers
         self._given = list(given) if isinstance(given, (list, tuple)) else [] if given is None else [given]
         self._configured = self._on_each_host() if works else []
@@ -374,6 +389,10 @@ class Registration:
         """Use a node that has started."""
         self._node = node
         self._ref = ref
+        if self._attached.done:
+            self._attached = succeeded(ref)
+        else:
+            self._attached.set(ref)
 
     def detach(self) -> None:
         """Start no further functions with the current node."""

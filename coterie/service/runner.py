@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 import pykka
 
+from coterie.actors.errors import InvalidRequest
 from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, clock
 from coterie.sdk.calls import shutdown, signals
 from coterie.sdk.calls.core import Ending, Execution, Runner, RunnerPorts, TaskOptions
@@ -242,10 +243,22 @@ class RunnerActor(Actor[RunnerMessage]):
     def _start_together(self) -> None:
         starting, self._starting = self._starting, []
         for execution, invocation in starting:
-            try:
+            self._start_call(execution, invocation)
+
+    def _start_call(self, execution: Execution, invocation: Invocation, checked: LightFuture | None = None) -> None:
+        """Start a call once the numbers of its types have passed their check."""
+        definition = invocation.definition
+        try:
+            if checked is None and not isinstance(definition, Job) and (check := definition._pending_check(self._node_ref)) is not None:
+                self.when_done(check, partial(self._start_call, execution, invocation))
+            elif checked is not None and isinstance(checked.error, InvalidRequest):
+                self._ended(execution, invocation.refused(checked.error))
+            elif checked is not None and isinstance(checked.error, Exception):
+                self._ended(execution, invocation.not_started(checked.error))
+            else:
                 self._place_of(invocation).start(execution, invocation, partial(self._ended, execution))
-            except Exception as error:  # noqa: BLE001 - for example, the system refused to create a thread
-                self._ended(execution, invocation.not_started(error))
+        except Exception as error:  # noqa: BLE001 - for example, the system refused to create a thread
+            self._ended(execution, invocation.not_started(error))
 
     def _place_of(self, invocation: Invocation) -> Place:
         if _wants_child(invocation.definition) and (pool := self._places.get(f"child {invocation.call.kind}")) is not None:

@@ -33,7 +33,7 @@ from coterie.sdk.calls.actor_call import CURRENT_CALL, refuse_bypass
 from coterie.sdk.link import Link, R
 from coterie.sdk.link.start import open_link
 from coterie.service.functions import Functions
-from coterie.service.records import encode_many, encode_publish
+from coterie.service.records import encode_many, encode_publish, numbers_of_record, numbers_of_records
 from coterie.service.registration import REGISTER_PATIENCE, is_actor_class
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 from coterie.transport.logs import Log
@@ -404,9 +404,13 @@ class SupervisorRef(Naming, pykka.ActorRef[S]):
     def _prepare(self, message: Any) -> Any:
         """Return a request in the form that the link takes. Raises InvalidRequest."""
         if message.__class__ is Publish:
-            return encode_publish(message, self.functions)
+            encoded = encode_publish(message, self.functions)
+            numbers_of_record(message.topic, message.data).check_briefly(lambda: self.link, is_sender=True)
+            return encoded
         if message.__class__ is PublishMany:
-            return encode_many(message, self.functions)
+            many = encode_many(message, self.functions)
+            numbers_of_records(message.topic, message.data).check_briefly(lambda: self.link, is_sender=True)
+            return many
         if isinstance(message, RegisterHandler) and isinstance(ref := _without_proxy(message.ref), Ref):
             self.functions.receivers.add_handler(message, ref)
             return attrs.evolve(message, ref=ref)

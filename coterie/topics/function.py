@@ -20,6 +20,8 @@ from coterie.sdk.calls.annotations import Annotations, UnresolvedAnnotation
 from coterie.sdk.calls.interruptions import Began
 from coterie.sdk.calls.loop import EventLoop
 from coterie.sdk.calls.signatures import annotation_text, body_runs, fingerprint, is_option, name_of, unsupplied
+from coterie.sdk.link import Link
+from coterie.sdk.shared.number_checks import Numbers
 from coterie.transport.logs import Log
 
 LOG: Final = Log("coterie.functions")
@@ -70,6 +72,8 @@ class TopicFunction:
             raise InvalidRequest(f"the name {self.handler_name!r:.80} has more than {MAX_CLUSTER_NAME} bytes; pass a shorter name=…")
         self.began: Began = lambda cancel: None  # a `TurnHandler` replaces it, to cancel a coroutine
         self._decode: Callable[..., object] | None = None
+        self.node: Callable[[], Link] | None = None  # `Registration` sets it
+        self._numbering: str | None = None  # that of the type, from the first record on
         self._type: object = bytes
         self._positional: list[str] | None = None  # what the function gets: `data` or `record`
         self._named: dict[str, str] = {}  # the same for parameters that must be passed by keyword
@@ -187,11 +191,24 @@ class TopicFunction:
         self._ready()
         value: object = data
         if self._decode is not None:
+            if self._numbering != "":
+                self._check_numbers(topic)
             try:
                 value = self._decode(data, is_lenient=not record._has_class)
             except UndecodablePayload as error:
                 raise RejectRecord(f"the record doesn't fit {self}: {error}") from None
         self._call(value, record)
+
+    def _check_numbers(self, topic: str) -> None:
+        if self._numbering is None:
+            with IMPORTING:
+                from coterie.sdk.payloads.numbering import BY_CLASS, numbering_at
+            self._numbering = numbering_at(BY_CLASS, self._type)
+        try:
+            if self.node is not None:
+                Numbers("topic", topic, self._numbering).check_briefly(self.node)
+        except InvalidRequest as error:
+            raise RejectRecord(f"the record doesn't fit {self}: {error}") from None
 
     def handle_dead_letter(self, letter: DeadLetter, record: Record) -> None:
         """Pass a dead letter to the function, if its parameter has the type `DeadLetter`."""

@@ -6,11 +6,13 @@ Leaders of both kinds die, Go nodes lead while publishes wait, Go nodes join and
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from enum import Enum
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from coterie import Cluster
 from tests.interop.go_node import GoNode
 from tests.interop.mixed import join, make_go_lead, roster, wait_rosters
 from tests.support.processes.checks import check_same
@@ -77,6 +79,19 @@ def test_a_publish_that_waits_for_a_go_leader_makes_one_of_our_nodes_take_over(
     assert cluster.leader() in cluster.nodes
     cluster.wait_settled()
     check_same(cluster.nodes)
+
+
+def test_a_record_with_numbers_is_published_under_a_go_leader(ours: Callable[..., ProcessCluster], go_node: StartGo) -> None:
+    cluster = ours(1).start()
+    go = go_node("g1", [cluster.seed])
+    join(cluster.leader(), go)
+    second = cluster.add("n2")
+    with Cluster(**second.config) as publisher:
+        cluster.leader().ask("join", id="n2", raft_addr=second.raft_addr)
+        make_go_lead(cluster, go)
+        eventually(lambda: publisher.status(local=True).leader_id == "g1", "n2 follows g1")
+        assert publisher.publish("t", Enum("Status", "NEW PAID").PAID, timeout=15).seq == 1
+        assert publisher.map("coterie.numbers").keys() == []
 
 
 def test_with_take_over_from_go_off_a_publish_fails_with_the_go_leaders_name(ours: Callable[..., ProcessCluster], go_node: StartGo) -> None:

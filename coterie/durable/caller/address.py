@@ -27,7 +27,8 @@ from coterie.durable.caller.followers import AsyncFollower, Follower
 from coterie.durable.caller.mailer import Call
 from coterie.durable.caller.rows import AsyncRowReader, RowReader
 from coterie.durable.caller.sending import is_declared, submit
-from coterie.durable.definition import read_state
+from coterie.durable.definition import read_state, state_numbering
+from coterie.durable.encoding import numbers
 from coterie.durable.encoding.call_waits import CallWait, call_wait_of
 from coterie.durable.encoding.methods import read_call
 from coterie.durable.encoding.mistakes import no_attribute
@@ -56,6 +57,7 @@ from coterie.durable.rows import Rows
 from coterie.proto.packing import pack
 from coterie.sdk.calls.actor_call import CURRENT_CALL, refuse_bypass, warn_of_bypass, warn_once
 from coterie.sdk.link import Link, first_call
+from coterie.sdk.shared.number_checks import UNNUMBERED, Numbers
 from coterie.state.codec import decode_result
 from coterie.state.commands import Refused, Stepped
 from coterie.state.durable.asks import Party
@@ -144,6 +146,11 @@ class _Address(Generic[M_contra, R_co, S_co, A_co]):
         elif message_id is None:
             refuse_bypass("the cluster's own actor_named(…).tell", "self.node.actor_named(…).tell")
         mail = mail_of(self.name, content, message_id, self._cls, self.key, keep, asks)
+        if (own := numbers.of_message(self.name, self._cls, content)).numbering:
+            if self._blocks and self._waits and not self._on_commit:
+                own.check(self._link, seconds)
+            else:
+                own.check_briefly(self._link, is_sender=True)
         if self._on_commit and not asks:
             if deferred_tells.hold(
                 deferred_tells.HeldTell(self.name, self.key, label_in(mail.headers), message_id, partial(self._submit, mail, seconds))
@@ -183,11 +190,13 @@ class _Address(Generic[M_contra, R_co, S_co, A_co]):
         ticket = ticket_for("signal", self.name, self.key, self._message_id if message_id is None else message_id)
         return SignalMessage(self.name, self.key, name, *encode_signal(name, value), ticket)
 
-    def _searching(self, command: CancelMessage | SignalMessage, found: list[str]) -> deferred.Steps:
+    def _searching(self, command: CancelMessage | SignalMessage, found: list[str], own: Numbers = UNNUMBERED) -> deferred.Steps:
         """Cancel or signal a message, and add the answer to a list."""
         verb = "cancel" if isinstance(command, CancelMessage) else "signal"
         if self._on_commit and (is_open := TRANSACTIONS.is_open) is not None and is_open():
             raise InvalidRequest(f"{verb} can't wait for the commit; call it after the atomic block, or choose using(on_commit=False)")
+        if (check := own.pending(self._link, self._timeout)) is not None:
+            yield check
         link = first_call.within(self._timeout, self._link)
         while not found:
             yield (applied := link.ask(request(command, self._timeout), block=False))
@@ -213,11 +222,16 @@ class _Address(Generic[M_contra, R_co, S_co, A_co]):
             raise InvalidRequest(page.refusal)
         found += map(call_wait_of, page.waits)
 
+    def _state_numbers(self) -> Numbers:
+        return Numbers("actor", self.name, state_numbering(self._cls))
+
     def _position(self) -> StatePosition[Any]:
         return StatePosition(Party(self.name, self.key), partial(read_state, self._cls), self._timeout)
 
     def _reading(self, found: list[bytes | None], block: bool) -> deferred.Steps:
         """Add the stored state to a list. See `_read` for `block`."""
+        if (check := self._state_numbers().pending(self._link, self._timeout)) is not None:
+            yield check
         link = first_call.within(self._timeout, self._link)
         if not self.key:
             yield (read := _read(link, StateRead("actor", pack([self.name]), self._timeout), block))
@@ -393,7 +407,7 @@ class ActorAddress(_Address[M_contra, R_co, S_co, A_co]):
             Indeterminate: The signal may be stored. Repeat the call.
         """
         found: list[str] = []
-        deferred.run(self._searching(self._signal_command(name, value, message_id), found))
+        deferred.run(self._searching(self._signal_command(name, value, message_id), found, numbers.of_signal(self.name, value)))
         return SignalOutcome(found[0])
 
     def waiting_for(self, *, message_id: str | UUID | None = None) -> list[CallWait]:
@@ -443,7 +457,7 @@ class ActorAddress(_Address[M_contra, R_co, S_co, A_co]):
 
         It may skip to the latest state, and never returns to an earlier one. The loop has the errors of `state`.
         """
-        return Follower(self._link, self._position())
+        return Follower(self._link, self._position(), self._state_numbers())
 
     def rows(self, rows: Rows[K, V]) -> RowReader[K, V]:
         """Return a reader for rows of this key, as in `rows(Account.entries)`."""
@@ -452,6 +466,11 @@ class ActorAddress(_Address[M_contra, R_co, S_co, A_co]):
 
 class AsyncActorAddress(_Address[M_contra, R_co, S_co, A_co]):
     """An `ActorAddress` with coroutines. A cancelled call may still take effect."""
+
+    def _pending_check(self, content: object, timeout: Any) -> LightFuture[None] | None:
+        """Begin the check of the numbers, so that `_begin` needn't block the event loop."""
+        own = numbers.of_message(self.name, self._cls, content)
+        return own.pending(self._link, timeout or self._timeout) if own.numbering else None
 
     @overload
     async def tell(
@@ -469,6 +488,8 @@ class AsyncActorAddress(_Address[M_contra, R_co, S_co, A_co]):
     async def tell(self, /, *args: Any, **kwargs: Any) -> None:
         """Send a message or call a method. See `ActorAddress.tell`."""
         content, options = read_call(args, kwargs, ("timeout", "message_id"))
+        if not self._on_commit and (check := self._pending_check(content, options.get("timeout"))) is not None:
+            await check
         # The tell begins in the thread that holds the coroutine's database connections, since only that thread sees their transaction.
         if self._on_commit:
             stored = await deferred.adefer(lambda: self._begin(content, False, **options), True)
@@ -501,6 +522,8 @@ class AsyncActorAddress(_Address[M_contra, R_co, S_co, A_co]):
         """Send a message or call a method, and return the reply. See `ActorAddress.ask`."""
         content, options = read_call(args, kwargs, ("timeout", "message_id"))
         decode = reply_decoder(self.name, self._cls, content)
+        if (check := self._pending_check(content, options.get("timeout"))) is not None:
+            await check
         return decode(await self._begin(content, True, **options))
 
     async def cancel(self, *, message_id: str | UUID | None = None) -> CancelOutcome:
@@ -512,7 +535,7 @@ class AsyncActorAddress(_Address[M_contra, R_co, S_co, A_co]):
     async def signal(self, name: str, value: object, *, message_id: str | UUID | None = None) -> SignalOutcome:
         """Give a value to a message's `wait_for`. See `ActorAddress.signal`."""
         found: list[str] = []
-        await deferred.arun(self._searching(self._signal_command(name, value, message_id), found))
+        await deferred.arun(self._searching(self._signal_command(name, value, message_id), found, numbers.of_signal(self.name, value)))
         return SignalOutcome(found[0])
 
     async def waiting_for(self, *, message_id: str | UUID | None = None) -> list[CallWait]:
@@ -539,7 +562,7 @@ class AsyncActorAddress(_Address[M_contra, R_co, S_co, A_co]):
 
     def watch(self) -> AsyncFollower[Any]:
         """Yield the state to an `async for`. See `ActorAddress.watch`."""
-        return AsyncFollower(self._link, self._position())
+        return AsyncFollower(self._link, self._position(), self._state_numbers())
 
     def rows(self, rows: Rows[K, V]) -> AsyncRowReader[K, V]:
         """Return a reader for rows of this key, as in `rows(Account.entries)`."""

@@ -23,11 +23,13 @@ from coterie.durable.following.positions import Position, T_co
 from coterie.durable.following.shared_reads import Outcome, resolve
 from coterie.sdk.calls import shutdown
 from coterie.sdk.link import Link, first_call
+from coterie.sdk.shared.number_checks import UNNUMBERED, Numbers
 
 
 class _Follower(Generic[T_co]):
-    def __init__(self, connect: Callable[[], Link], position: Position[T_co]) -> None:
+    def __init__(self, connect: Callable[[], Link], position: Position[T_co], numbers: Numbers = UNNUMBERED) -> None:
         self._connect = connect
+        self._unchecked = numbers
         self._position = position
         self._link: Link | None = None  # The follower keeps this link to the node until the link ends.
         self._read: LightFuture[Outcome] | None = None
@@ -52,13 +54,16 @@ class _Follower(Generic[T_co]):
     def _may_pop(self) -> bool:
         return self._position.has_item and self._interruption is None
 
-    def _advance(self) -> LightFuture[Outcome] | None:
+    def _advance(self) -> LightFuture[Outcome] | LightFuture[None] | None:
         """Return what to wait for, or None once it has an item or is closed."""
         forks.notice()
         if (error := self._interruption) is not None and not self._is_closed:
             self._interruption = self._read = None
             raise error
         while not (self._position.has_item or self._is_closed):
+            if (check := self._unchecked.pending(self._connect, self._position.timeout)) is not None:
+                return check
+            self._unchecked = UNNUMBERED
             if self._link is None:
                 self._link = first_call.within(self._position.timeout, self._connect)
             read = self._read

@@ -15,6 +15,8 @@ from coterie.durable.encoding.rows import why_unreadable
 from coterie.durable.following.positions import FollowedRow, RowPosition
 from coterie.durable.rows import Rows, codecs_for
 from coterie.sdk.link import Link, first_call
+from coterie.sdk.payloads.numbering import numbering_at
+from coterie.sdk.shared.number_checks import Numbers
 from coterie.state.durable.asks import Party
 from coterie.state.durable.replies import unknown_actor
 from coterie.state.durable.row_queries import PAGE_ROWS, QUERY, RowPage, RowQuery, RowRange, decode_row_page
@@ -32,7 +34,12 @@ class _RowReader(Generic[K, V]):
         self._timeout = timeout
         self._codec, self._declared = codecs_for(rows, cls)
 
+    def _numbers(self) -> Numbers:
+        return Numbers("actor", self._party.actor, numbering_at(self._codec.place, self._codec.hint, subclasses=True))
+
     def _page(self, wanted: RowRange) -> Reading[RowPage]:
+        if (check := self._numbers().pending(self._link, self._timeout)) is not None:
+            yield check
         link = first_call.within(self._timeout, self._link)
         yield (read := link.ask(StateRead(QUERY, pack(RowQuery(*self._party, wanted)), self._timeout), block=False))
         return self._checked(link, decode_row_page(read.get()))
@@ -101,7 +108,7 @@ class RowReader(_RowReader[K, V]):
             InvalidRequest: The ids are text, or `after` is no cursor of these rows.
             RowsReset: In the loop, if the rows were cleared, deleted, imported or restored since its position.
         """
-        return Follower(self._link, self._position(after))
+        return Follower(self._link, self._position(after), self._numbers())
 
 
 class AsyncRowReader(_RowReader[K, V]):
@@ -119,4 +126,4 @@ class AsyncRowReader(_RowReader[K, V]):
 
     def follow(self, *, after: str | int | None = None) -> AsyncFollower[FollowedRow[V]]:
         """Yield each appended row to an `async for`. See `RowReader.follow`."""
-        return AsyncFollower(self._link, self._position(after))
+        return AsyncFollower(self._link, self._position(after), self._numbers())

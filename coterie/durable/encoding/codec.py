@@ -14,6 +14,7 @@ from coterie.sdk.payloads import renames
 from coterie.sdk.payloads.exact import ExactCodec
 from coterie.sdk.payloads.exact.differences import Differences
 from coterie.sdk.payloads.exact.tags import lost_paths
+from coterie.sdk.payloads.numbering import NO_PATHS, numbering_at
 from coterie.sdk.payloads.reading import read_json
 from coterie.sdk.payloads.shapes import Shape, has_fields
 from coterie.sdk.payloads.unset import mark_unset
@@ -118,7 +119,9 @@ class Classes:
     """
 
     def __init__(self, hint: object, method: str = "on_receive") -> None:
+        self.hint = hint
         self._method = method
+        self._numbering: str | None = None
         # The exact codec is created on first use, which can raise `InvalidRequest`.
         self._exact = cache(partial(ExactCodec, hint, "reply", MAX_DATA))
         self._shape = shape = Shape(hint)
@@ -133,6 +136,13 @@ class Classes:
 
     def __str__(self) -> str:
         return " | ".join(str(member.shape) for member in self._members) or "no classes"
+
+    @property
+    def numbering(self) -> str:
+        """The numbering of a step's results or of a signal, whose names may vary."""
+        if self._numbering is None:
+            self._numbering = numbering_at(NO_PATHS, self.hint, subclasses=True)
+        return self._numbering
 
     def lists(self, cls: type) -> bool:
         return any(member.shape.cls is cls for member in self._members)

@@ -37,6 +37,12 @@ class MethodCall(NamedTuple):
 class _Arguments(TaskCodec):
     """Encodes a call as that of a task, but takes all the types of a state."""
 
+    _takes_subclasses = True
+    method = ""
+
+    def _place(self, parameter: str) -> str:
+        return f"{self.method}({parameter})"
+
     def _typed(self, annotation: object, parameter: str) -> _Codec:
         exact = ExactCodec(annotation, "argument", place=f"the parameter {parameter!r} of {self._name}")
         return _Codec(exact.encode, partial(renames.read, exact.shape, exact.decode), partial(renames.unknown_fields, exact.shape))
@@ -60,6 +66,7 @@ class Method:
             check_handler(owner, function)
         self._bound = MethodType(function, owner)  # The method is bound only so that its parameters can be inspected without `self`.
         self.arguments = _Arguments(self._label, self._bound, {}, noun="method")
+        self.arguments.method = name
 
     @cached_property
     def replies(self) -> Classes:

@@ -24,6 +24,8 @@ class RowCodec:
     def __init__(self, name: str, is_text: bool, hint: object, migrate: Callable[[Any], object]) -> None:
         self.name = name
         self.is_text = is_text
+        self.hint = hint
+        self.place = f"rows({name})"  # The cluster records the numbers of the rows under this name.
         self._values = StateCodec(hint, "row", "Rows(migrate=…)")
         self._migrate = migrate
         self.glimpse = self._values.glimpse

@@ -56,6 +56,7 @@ class StateCodec:
 
     def __init__(self, hint: object, noun: str = "state", converter: str = "migrate_state") -> None:
         self._exact = ExactCodec(hint, noun, MAX_DATA, is_state=True)
+        self.hint = hint
         self._noun = noun
         self._converter = converter
         self._shape = self._exact.shape

@@ -239,6 +239,10 @@ class Invocation:
         # An uncallable task can still expire. But format 6 skips its pause, so a task without a deadline might be retried forever.
         return Ending(Outcome.UNCALLABLE if self.call.task.expires else Outcome.POSTPONED, error=text, after=START_PAUSE)
 
+    def refused(self, error: Exception) -> Ending:
+        """Like `failed`, if this process would misread the task. Another one may fit."""
+        return self._failed(HandBack(str(error)))
+
     def failed(self, error: BaseException) -> Ending:
         """Log an error of the call, and return its ending. Never raises."""
         with contextlib.suppress(BaseException):  # The methods of the error are application code too.

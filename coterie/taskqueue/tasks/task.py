@@ -18,7 +18,7 @@ from uuid import UUID
 from coterie.actors.errors import InvalidRequest, Retry
 from coterie.actors.host_process import frozen_time
 from coterie.actors.host_process.contexts import Assignment
-from coterie.actors.runtime import clock
+from coterie.actors.runtime import LightFuture, clock, run_in_thread
 from coterie.actors.runtime.arguments import plain
 from coterie.actors.runtime.durations import seconds
 from coterie.actors.tracing import TRACING
@@ -31,6 +31,7 @@ from coterie.sdk.calls.signatures import body_runs, fingerprint, name_of, signat
 from coterie.sdk.holder import Flag, Item
 from coterie.sdk.link import Link
 from coterie.sdk.link.batching import Batcher, Combiner
+from coterie.sdk.shared.number_checks import UNNUMBERED, Numbers
 from coterie.state import checks, work_origin
 from coterie.state.messages import random_id
 from coterie.state.ownership import Owned
@@ -174,6 +175,18 @@ class Task(Generic[P, R, T]):
     def _failed_outside(self, record: TaskRecord, error: str) -> None:
         """Learn that a timeout or a crash has failed a task for good. Must not block."""
 
+    def _numbers(self, may_import: bool = False) -> Numbers:
+        codec = self.codec()
+        numbering = codec.numbering(may_import) if isinstance(codec, TaskCodec) else ""  # A hook has a codec of another kind.
+        return Numbers("task", self.name, numbering) if numbering else UNNUMBERED
+
+    def _pending_check(self, link: Link) -> LightFuture[None] | None:
+        """Check the numbers before an attempt, without blocking. See `Numbers.pending`."""
+        numbers = self._numbers()
+        if getattr(self.codec(), "may_lack_numbers", False):  # An import may take long, so it needs another thread.
+            return run_in_thread("numbers", lambda: self._numbers(may_import=True).check(lambda: link))
+        return numbers.pending(lambda: link) if numbers.numbering else None
+
     def _eager(self) -> eager_mode.EagerMode | None:
         return eager_mode.mode_of(self._node)
 
@@ -265,8 +278,11 @@ class Task(Generic[P, R, T]):
             if (eager := self._eager()) is not None:
                 eager.run(self, command)
                 return self.get_result(command.id)
+            if (numbers := self._numbers()).numbering:
+                numbers.check_briefly(self._node, is_sender=True)  # A batch or a transaction needs no quorum yet.
             if (held := self._deferred(command)) is not None:
                 return held
+            numbers.check(self._node)
             outcome = self._combiner.apply(command)
             if outcome == duplicates.UNCHANGED:
                 deferred.run(self._reporting_duplicate(command))
@@ -279,8 +295,12 @@ class Task(Generic[P, R, T]):
             if (eager := self._eager()) is not None:
                 await eager.arun(self, command)
                 return self.get_result(command.id)
+            if (numbers := self._numbers()).numbering:
+                await numbers.acheck_briefly(self._node, is_sender=True)
             if (held := await adefer(lambda: self._deferred(command), self._on_commit)) is not None:
                 return held
+            if numbers.numbering:
+                await numbers.acheck(self._node)
             outcome = await self._batcher.apply(command, None)
             if outcome == duplicates.UNCHANGED:
                 await deferred.arun(self._reporting_duplicate(command))
@@ -299,7 +319,10 @@ class Task(Generic[P, R, T]):
         return TaskResult(id, self._node, self._decode)
 
     def _decode(self, name: str, data: bytes) -> Any:
-        return self.codec().decode_result(data)
+        value = self.codec().decode_result(data)
+        if self._eager() is None:
+            self._numbers().check_briefly(self._node)
+        return value
 
     def _deferred(self, command: Enqueue) -> TaskResult[T] | None:
         """Leave the task to the caller's batch or transaction, if there is one."""

@@ -26,6 +26,7 @@ from coterie.sdk.calls import wrappers
 from coterie.sdk.calls.annotations import RESULT, Annotations
 from coterie.sdk.calls.signatures import name_of, signature_of
 from coterie.sdk.payloads import renames
+from coterie.sdk.payloads.numbering import numbering_of
 from coterie.sdk.payloads.shapes import Shape, has_fields, is_typed_dict
 from coterie.sdk.payloads.unset import mark_unset, unset_fields, warn_of_size
 from coterie.state.tasks.commands import MAX_ARGUMENTS
@@ -106,6 +107,8 @@ class TaskCodec:
         noun: What errors call the function.
     """
 
+    _takes_subclasses = False
+
     def __init__(self, name: str, function: Callable[..., object], names: Mapping[str, object], noun: str = "task") -> None:
         self._name = name
         self._subject = f"{noun} {name!r}"
@@ -121,6 +124,8 @@ class TaskCodec:
         # This returns whether the function's parameters describe what a caller passes.
         self._trusted = functools.cache(lambda: wrappers.passing(function) == "same")
         self._codecs = {PLAIN: _codec(Parameter.empty), RAW: _codec(bytes)}
+        self._numbering = "", 0  # The second part is the number of codecs for which the first one was found.
+        self.may_lack_numbers = True  # This is true while an import for type checkers could resolve a further annotation.
 
     def _typed(self, annotation: object, parameter: str) -> _Codec:
         """Return the codec of a declared type. Raises InvalidRequest."""
@@ -160,6 +165,31 @@ class TaskCodec:
             if not self._is_usable(parameter):
                 return [f"{parameter}{MEMBER}{name}" for name in _members(self._hint(parameter)[0])]
         return []
+
+    def _place(self, parameter: str) -> str:
+        """Return the name under which the cluster records the numbers of a parameter."""
+        return parameter
+
+    def hints(self, may_import: bool = False) -> dict[str, object]:
+        """Return the known types of the arguments and the result, by their places."""
+        hints = {}
+        for name in (*self._parameters, RESULT):
+            with contextlib.suppress(InvalidRequest):
+                hint = self._annotations.resolve(name, may_import)
+                is_wrapped = get_origin(hint) is Unpack or (name == RESULT and get_origin(hint) in (Awaitable, Coroutine))
+                hints[self._place(name)] = _readable(get_args(hint)[-1] if is_wrapped and get_args(hint) else hint)
+        return hints
+
+    def numbering(self, may_import: bool = False) -> str:
+        """Return the numbering of `hints`, which covers all values coded so far."""
+        numbering, codecs = self._numbering
+        if codecs != len(self._codecs) or (may_import and self.may_lack_numbers):
+            codecs = len(self._codecs)
+            hints = self.hints(may_import)
+            numbering = numbering_of(hints, self._takes_subclasses)
+            self._numbering = numbering, codecs
+            self.may_lack_numbers &= not may_import and len(hints) <= len(self._parameters)
+        return numbering
 
     def _where(self, what: str) -> str:
         return f"{self._subject}, {what} of {name_of(self._function)}"
