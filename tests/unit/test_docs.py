@@ -180,6 +180,7 @@ def test_errors_and_messages_exist(page: Path) -> None:
     """A CamelCase name must be defined in the code or listed here."""
     theirs = {
         "KillMode",
+        "ClassVar",
         "ChannelFull",
         "ImproperlyConfigured",
         "InvalidTask",

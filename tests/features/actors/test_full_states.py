@@ -32,7 +32,7 @@ class Cart(ClusterActor[str]):
 
     def close(self) -> None:
         self.delete_key()
-        self.buy()
+        self.node.step("charge", self._charges.append, 1)
 
 
 @pytest.fixture(params=["cluster", "local"])

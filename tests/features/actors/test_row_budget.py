@@ -35,7 +35,8 @@ class Notes(ClusterActor[int]):
         if closes:
             self.delete_key()
         self.node.step("charge", CHARGED.append, self.key)
-        self.add()
+        if not closes:
+            self.add()
 
     def fill_and_pass_on(self, name: str) -> None:
         assert MAY_FINISH.wait(TIMEOUT)
