@@ -7,6 +7,7 @@ import queue
 import socket
 import struct
 import threading
+from enum import Enum
 from pathlib import Path
 from typing import Any
 
@@ -174,6 +175,15 @@ def test_each_role_may_do_what_it_may_over_http(port: Port) -> None:
             operator.ref.ask(messages.DeleteTopics(("roles",)))
         assert (operator.map("roles").get("a"), operator.publish("roles", b"3").seq) == (1, 2)
         admin.ref.ask(messages.DeleteTopics(("roles",)))
+
+
+def test_a_reader_compares_numbers_without_recording_them(port: Port) -> None:
+    old = Enum("Status", "NEW PAID")
+    port.node.map("numbered", old).put("1", old.PAID)
+    with port.client(TOKENS["read"]) as reader:
+        assert reader.map("numbered", Enum("Status", "NEW PAID HELD")).get("1").name == "PAID"
+        with pytest.raises(InvalidRequest, match=r"Status\.PAID as 2"):
+            reader.map("numbered", Enum("Status", "NEW HELD PAID")).get("1")
 
 
 def test_a_reader_counts_waiting_messages_but_can_t_see_them(port: Port) -> None:
