@@ -14,8 +14,8 @@ from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.arguments import whole
 from coterie.actors.runtime.durations import LONGEST, Duration, seconds
 from coterie.actors.runtime.timeouts import time_limit
+from coterie.sdk.actor_call import warn_of_bypass
 from coterie.sdk.calls import shutdown
-from coterie.sdk.calls.actor_call import warn_of_bypass
 from coterie.sdk.futures import resolved
 from coterie.sdk.link import first_call
 from coterie.sdk.payloads.renames import decoder

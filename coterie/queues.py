@@ -26,7 +26,7 @@ from coterie.actors.host_process import forks
 from coterie.actors.runtime import LightFuture, Ref, clock
 from coterie.actors.runtime.durations import Duration, seconds
 from coterie.proto.packing import pack
-from coterie.sdk.calls.actor_call import refuse_bypass
+from coterie.sdk.actor_call import refuse_bypass
 from coterie.sdk.link import Link
 from coterie.sdk.link.batching import Combiner
 from coterie.state import checks, codec, commands

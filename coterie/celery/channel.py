@@ -25,7 +25,7 @@ from coterie.celery.options import Options, note_max_priority
 from coterie.celery.revokes import Revokes
 from coterie.cluster import Cluster
 from coterie.queues import Consumer, Message, Queue
-from coterie.sdk.calls.actor_call import refuse_bypass
+from coterie.sdk.actor_call import refuse_bypass
 
 LOG: Final = logging.getLogger("coterie.celery")
 EVENTS: Final = "celeryev"  # the default of `event_exchange`

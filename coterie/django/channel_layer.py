@@ -32,7 +32,7 @@ from coterie.cluster import broadcasts_of, connector_of
 from coterie.django.loading import project_cluster
 from coterie.mesh.broadcasts.messages import MAX_MESSAGE, RESERVED, DiscardKept, SendToOne
 from coterie.proto.packing import pack
-from coterie.sdk.calls.actor_call import warn_of_bypass
+from coterie.sdk.actor_call import warn_of_bypass
 from coterie.sdk.futures import resolved
 from coterie.sdk.shared.listeners import Hub, Hubs, Inbox, positive
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged

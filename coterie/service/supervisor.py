@@ -29,7 +29,7 @@ from coterie.actors.runtime.futures import refused
 from coterie.actors.runtime.outage import Outage
 from coterie.durable.caller.naming import Naming
 from coterie.sdk import INTERNAL_PACKAGES
-from coterie.sdk.calls.actor_call import CURRENT_CALL, refuse_bypass
+from coterie.sdk.actor_call import CURRENT_CALL, refuse_bypass
 from coterie.sdk.link import Link, R
 from coterie.sdk.link.start import open_link
 from coterie.service.functions import Functions

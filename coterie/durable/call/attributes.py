@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from coterie.actors.errors import InvalidRequest
 from coterie.durable.call.call import ActorCall, InsideStep
-from coterie.sdk.calls.actor_call import CURRENT_CALL
+from coterie.sdk.actor_call import CURRENT_CALL
 from coterie.sdk.payloads.exact.defaults import is_mutable
 from coterie.sdk.payloads.shapes import has_fields, keys_of
 

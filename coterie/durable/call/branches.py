@@ -18,7 +18,7 @@ from coterie.durable.call.loop_timeouts import UNDER_TIMEOUT, LoopTimeouts
 from coterie.durable.call.orphans import Orphans
 from coterie.durable.call.task_links import awaiting, chain_of
 from coterie.durable.turns.asks import Beginning, BranchWork, GatherFailed, Inspected, NodeWaitStart, OrphansCancelled, WaitEvent
-from coterie.sdk.calls.actor_call import CURRENT_CALL
+from coterie.sdk.actor_call import CURRENT_CALL
 from coterie.sdk.calls.coroutines import TaskFactory
 
 # An error gets this many passes of the event loop to end its call before other tasks begin asks or steps. The error needs about three

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, Final
 
 from coterie.durable.call.task_links import chain_of
-from coterie.sdk.calls.actor_call import CURRENT_CALL
+from coterie.sdk.actor_call import CURRENT_CALL
 
 _MODULES: Final = ("asyncio.timeouts", "asyncio.tasks")  # These have the callbacks of timeouts. That of `asyncio.sleep` is elsewhere.
 _IS_WRAPPED: Final = "_coterie_follows_timeouts"

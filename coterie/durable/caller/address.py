@@ -55,7 +55,7 @@ from coterie.durable.hints import (
 )
 from coterie.durable.rows import Rows
 from coterie.proto.packing import pack
-from coterie.sdk.calls.actor_call import CURRENT_CALL, refuse_bypass, warn_of_bypass, warn_once
+from coterie.sdk.actor_call import CURRENT_CALL, refuse_bypass, warn_of_bypass, warn_once
 from coterie.sdk.link import Link, first_call
 from coterie.sdk.shared.number_checks import UNNUMBERED, Numbers
 from coterie.state.codec import decode_result

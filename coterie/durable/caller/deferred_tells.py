@@ -14,7 +14,7 @@ from coterie.actors.errors import InvalidRequest, Overloaded
 from coterie.actors.host_process import forks
 from coterie.actors.orm.transactions import TRANSACTIONS
 from coterie.actors.runtime import LightFuture, gather
-from coterie.sdk.calls.actor_call import CURRENT_CALL
+from coterie.sdk.actor_call import CURRENT_CALL
 from coterie.sdk.calls.run import CURRENT
 from coterie.transport.interruptions import is_interruption
 

@@ -12,7 +12,7 @@ import msgspec
 
 from coterie.actors.errors import CoterieError, describe
 from coterie.durable.encoding.error_values import STAND_IN, Forms, path_of, read_value, required, write_values
-from coterie.sdk.calls.actor_call import warn_once
+from coterie.sdk.actor_call import warn_once
 from coterie.transport.interruptions import ignoring_errors
 
 ARGS: Final = "*args"  # An error's `args` are stored among its attributes, under this name.

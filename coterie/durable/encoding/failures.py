@@ -33,7 +33,7 @@ from coterie.durable.encoding.error_forms import (
     warn_of_loss,
 )
 from coterie.durable.encoding.error_values import Forms, imported, path_of, read_value, write_values
-from coterie.sdk.calls.actor_call import warn_once
+from coterie.sdk.actor_call import warn_once
 from coterie.state.durable.messages import ERROR_DETAILS, Output
 from coterie.transport.interruptions import ignoring_errors
 

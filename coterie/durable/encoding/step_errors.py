@@ -13,7 +13,7 @@ from coterie.actors.errors import UndecodablePayload, describe
 from coterie.durable.encoding.error_forms import ROOM, ErrorForm, ErrorWriter, read_error
 from coterie.durable.encoding.error_values import path_of
 from coterie.durable.encoding.failures import DETAILS, ActorTraceback, traceback_of
-from coterie.sdk.calls.actor_call import warn_once
+from coterie.sdk.actor_call import warn_once
 from coterie.state.durable.messages import Output
 from coterie.transport.interruptions import ignoring_errors, raise_if_interrupted
 

@@ -36,7 +36,7 @@ from coterie.durable.testing.local_rows import LocalFollower, LocalRowReader
 from coterie.durable.testing.local_runner import cancel_other_tasks, no_node
 from coterie.durable.testing.scheduler import Scheduler, too_late
 from coterie.durable.testing.waiting import raise_all
-from coterie.sdk.calls.actor_call import CURRENT_CALL
+from coterie.sdk.actor_call import CURRENT_CALL
 from coterie.sdk.calls.loop import EventLoop
 from coterie.state.durable.asks import Party
 from coterie.state.durable.messages import Mail, Output

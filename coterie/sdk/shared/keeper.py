@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from coterie.actors.host_process.forks import ProcessLock, reset_after_fork
 from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, clock
-from coterie.sdk.calls.actor_call import CURRENT_CALL
+from coterie.sdk.actor_call import CURRENT_CALL
 from coterie.sdk.holder import HolderPorts
 from coterie.sdk.link import Link, first_call
 from coterie.sdk.shared.lock_requests import LockItem, LockRequests

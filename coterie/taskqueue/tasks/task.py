@@ -22,8 +22,8 @@ from coterie.actors.runtime import LightFuture, clock, run_in_thread
 from coterie.actors.runtime.arguments import plain
 from coterie.actors.runtime.durations import seconds
 from coterie.actors.tracing import TRACING
+from coterie.sdk.actor_call import refuse_bypass
 from coterie.sdk.calls import notes, wrappers
-from coterie.sdk.calls.actor_call import refuse_bypass
 from coterie.sdk.calls.core import TaskOptions
 from coterie.sdk.calls.hooks import INTEGRATIONS, Arguments, FailureCodec, Hooks, check_hook, fits, replaces
 from coterie.sdk.calls.run import CURRENT, Run

@@ -20,7 +20,7 @@ from coterie.durable.turns.key_turn import KeyTurn, RowRead
 from coterie.durable.turns.key_worker import KeyWorker, Terms
 from coterie.durable.turns.surroundings import Surroundings
 from coterie.durable.turns.turn import Effects
-from coterie.sdk.calls.actor_call import CURRENT_CALL
+from coterie.sdk.actor_call import CURRENT_CALL
 from coterie.state.commands import Acquire
 from coterie.state.durable.messages import KEYS
 from coterie.state.durable.row_queries import RowRange
