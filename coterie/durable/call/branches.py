@@ -16,6 +16,7 @@ from typing import Any, Final, Protocol
 
 from coterie.durable.call.loop_timeouts import UNDER_TIMEOUT, LoopTimeouts
 from coterie.durable.call.orphans import Orphans
+from coterie.durable.call.overtaking import Overtaking
 from coterie.durable.call.task_links import awaiting, chain_of
 from coterie.durable.turns.asks import Beginning, BranchWork, GatherFailed, Inspected, NodeWaitStart, OrphansCancelled, WaitEvent
 from coterie.sdk.actor_call import CURRENT_CALL
@@ -59,6 +60,8 @@ class CallBranches:
         self.waiting: dict[asyncio.Task[Any], Beginning] = {}
         self.timeouts = LoopTimeouts(self._loop)
         self.orphans = Orphans()
+        self.overtaking = Overtaking(self._main)
+        self._fresh_errors = 0  # The number of errors that have left a wait or a task in the latest passes of the loop.
         self._is_stopping_orphans = False  # Whether the turn holds new waits back until it gets `OrphansCancelled`.
         self.late_failures: list[tuple[Beginning, list[asyncio.Task[Any]]]] | None = None
         # After the method has returned, its task awaits this future until these tasks have left their waits.
@@ -75,8 +78,24 @@ class CallBranches:
 
     def _note_end(self, task: asyncio.Task[Any]) -> None:
         # `task.exception()` would keep asyncio from logging an error that nobody retrieves.
-        if task.cancelled() or getattr(task, "_exception", True) is not None:
+        error = getattr(task, "_exception", True)
+        if task.cancelled() or error is not None:
             self.orphans.may_exist = True
+        if isinstance(error, Exception) and not isinstance(error, TimeoutError):
+            self._note_fresh_error()
+
+    def _note_fresh_error(self) -> None:
+        def age() -> None:
+            self._fresh_errors -= 1
+
+        if self.waiting:
+            self._fresh_errors += 1
+            self._after_passes(LEAD_PASSES // 2, age)  # The next outcome, which may decide a race, takes all those passes.
+
+    @property
+    def has_fresh_error(self) -> bool:
+        """Whether an error causes the present cancellations, as in a task group."""
+        return self._fresh_errors > 0
 
     @property
     def has_tasks(self) -> bool:
@@ -97,17 +116,24 @@ class CallBranches:
         wait.is_orphan = self.orphans.includes(task)
         if not wait.is_orphan:
             self.stop_orphans()
+            self.overtaking.note_beginning(task, wait)
         if isinstance(wait, NodeWaitStart) and wait.is_timed and not wait.wanted.dropped and self.timeouts.limits(task):
             wait.mistake = UNDER_TIMEOUT
 
     def note_failure(self, task: asyncio.Task[Any], wait: Beginning) -> None:
         """Note that a wait has raised its outcome."""
         self.orphans.may_exist |= task is not self._main
-        if self.late_failures is not None and not wait.is_orphan and self.is_on_own_loop:
+        if not self.is_on_own_loop:
+            return
+        if len(self.waiting) > 1:
+            self._note_fresh_error()
+            self.overtaking.note_error(self._own_waits())
+        if self.late_failures is not None and not wait.is_orphan:
             self.late_failures.append((wait, [each for each in chain_of(task) if not awaiting([each])]))
 
     def end_wait(self, task: asyncio.Task[Any]) -> None:
-        self.waiting.pop(task, None)
+        if (wait := self.waiting.pop(task, None)) is not None:
+            self.overtaking.note_end(wait)
         if task in self._joined:
             self._joined.remove(task)
             if not self._joined and self._joining is not None and not self._joining.done():
@@ -248,8 +274,7 @@ class CallBranches:
         tasks = self._find_tasks()
         if self._is_handing_over(tasks):
             return BranchWork.SOME
-        # A timeout that the method has set after a sleep or a `wait_for` had begun can expire only while the call stays.
-        if any(isinstance(wait, NodeWaitStart) and wait.is_timed and self.timeouts.limits(task) for task, wait in self._own_waits()):
+        if any(self.timeouts.limits(task) for task, _ in self._own_waits()):  # A timeout can expire only while the call stays.
             return BranchWork.SOME
         idle = {*self.waiting, *awaiting(tasks), *([self._main] if self._joined else [])}
         return BranchWork.NONE if idle.issuperset(tasks) else BranchWork.SOME

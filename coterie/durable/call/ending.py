@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from coterie.actors.errors import InvalidRequest, describe
 from coterie.durable.call.branches import LEAD_PASSES, CallBranches
@@ -13,17 +13,31 @@ from coterie.durable.turns.wait_errors import CANCEL_LOSERS, describe_wait
 if TYPE_CHECKING:
     from coterie.durable.call.call import ActorCall
 
+_AWAITS_ORPHAN: Final = (
+    "the method awaits a cancelled task: when it goes on after a failed asyncio.gather, the other tasks of that gather are cancelled; "
+    "pass return_exceptions=True to let them finish, or keep that task out of the gather"
+)
+
 
 async def finish(call: ActorCall, result: object) -> object:
     """Await a method's result, and then the work that it has left."""
+    import asyncio
+
     assert call.unawaited is not None
     try:
         if inspect.isawaitable(result):
             result = await result
+    except asyncio.CancelledError as error:
+        is_from_other_task = call.main_task is not None and not call.main_task.cancelling()
+        if is_from_other_task and call.branches is not None and call.branches.orphans.were_cancelled:
+            raise InvalidRequest(_AWAITS_ORPHAN) from error
+        raise
     except Exception as error:  # A deliberate error would end the message without the forgotten undo.
         if is_deliberate(error) and call.unawaited.find(has_raised=True):
             await _settle()
             call.unawaited.check(has_raised=True)
+        if call.branches is not None and not call.branches.has_tasks:  # Python would warn of the waits that the error has skipped.
+            call.unawaited.close()
         raise
     if call.branches is not None and call.branches.has_tasks:
         await _join(call.branches)
@@ -45,6 +59,7 @@ async def _settle(branches: CallBranches | None = None) -> None:
 async def _join(branches: CallBranches) -> None:
     branches.late_failures = []
     branches.stop_orphans()
+    branches.overtaking.give_up()
     while True:
         await _settle(branches)
         for wait, tasks in branches.late_failures:

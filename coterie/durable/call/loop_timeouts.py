@@ -70,6 +70,6 @@ def _schedule(original: Callable[..., asyncio.TimerHandle], /, *args: Any, **opt
         branches = getattr(call, "branches", None)
         is_of_class = branches is not None and getattr(args[1], "__self__", ...) is call.limit
         if branches is not None and call.is_open and not is_of_class and branches.is_on_own_loop:
-            handle: asyncio.TimerHandle = branches.timeouts.add(partial(original, args[0], **options), partial(*args[1:]))
+            handle: asyncio.TimerHandle = branches.timeouts.add(partial(original, args[0], **options), partial(args[1], *args[2:]))
             return handle
     return original(*args, **options)

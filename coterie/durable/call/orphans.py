@@ -17,10 +17,12 @@ class Orphans:
 
     Attributes:
         may_exist: Whether a task has failed since the latest search that has found all.
+        were_cancelled: Whether any orphan has been cancelled.
     """
 
     def __init__(self) -> None:
         self.may_exist = False
+        self.were_cancelled = False
         self._tasks: dict[asyncio.Task[Any], None] = {}  # These orphans have not been cancelled yet, oldest first.
 
     @property
@@ -44,5 +46,6 @@ class Orphans:
     def cancel(self) -> None:
         tasks = self._tasks
         self._tasks = {}
+        self.were_cancelled |= bool(tasks)
         for task in tasks:
             task.cancel()

@@ -60,17 +60,18 @@ def chain_of(task: asyncio.Task[Any]) -> set[asyncio.Task[Any]]:
     return found
 
 
-def failed_gather_of(task: asyncio.Task[Any]) -> asyncio.Future[Any] | None:
-    """Return the future of a `gather` that has ended without this task."""
-    for callback in _callbacks_of(task):
+def failed_gather_of(future: asyncio.Future[Any]) -> asyncio.Future[Any] | None:
+    """Return a `gather` that has ended without this future, even an outer one."""
+    for callback in _callbacks_of(future):
         if str(getattr(callback, "__qualname__", "")).startswith("gather."):
             for each in _referred_to_by(callback):
-                if isinstance(each, asyncio.Future) and not isinstance(each, asyncio.Task) and each.done():
-                    return each
+                is_gather = isinstance(each, asyncio.Future) and not isinstance(each, asyncio.Task)
+                if is_gather and (failed := each if each.done() else failed_gather_of(each)) is not None:
+                    return failed
     return None
 
 
-def _referred_to_by(callback: object) -> Iterator[object]:
+def _referred_to_by(callback: object) -> Iterator[Any]:
     """Yield what a callback of asyncio refers to. Other callbacks explain nothing."""
     if not str(getattr(getattr(callback, "func", callback), "__module__", "")).startswith("asyncio."):
         return

@@ -263,12 +263,10 @@ class FirstMessage(Batching):
     def _keep_outcomes(self, message: Message, error: BaseException) -> None:
         """Leave a letter if a wait's error ends an ask whose work nothing has undone."""
         waits = self.message_waits
-        if waits is None or not is_refusal(error) or waits.is_own_cancel(error) or not waits.was_surprised_by(error):
-            return
-        if not (finished := waits.describe_finished()):
+        if waits is None or not (work := waits.describe_not_undone(error)):
             return
         around = self._around
-        reason = f"{describe(error)} (its caller has got this error, but nothing has undone {finished})"
+        reason = f"{describe(error)} (its caller has got this error, but nothing has undone {work})"
         if not around.has_format_15():  # A node of 0.11.0 would requeue such a letter together with all others.
             around.alert(f"has ended an ask with {reason}; catch that error, and undo the work", self.key)
             return

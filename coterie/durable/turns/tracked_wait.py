@@ -25,6 +25,7 @@ class TrackedPhase(IntEnum):  # Phases are keys of dicts, and an `Enum` computes
     WAITING = auto()  # A node wait is on its way to the cluster, or is open there.
     PAUSED = auto()  # A try has failed unexpectedly, and the next one follows after a pause.
     POSTPONED = auto()  # A step has raised `Retry`. The next try follows at the time that it has named, and nothing has failed.
+    DEFERRED = auto()  # The next try is due, but work that may be the wait's undo is open. See `overtaken`.
     READY = auto()  # The wait has its outcome, but the method must first get other ones.
     PACED = auto()  # The stored outcome is next, but the wait has not yet lasted as long as it did. See `Cursor.is_paced`.
     RELEASED = auto()  # The outcome is on its way to the method. At most one wait is in this phase.
@@ -48,6 +49,7 @@ class Tracked:
         self.failure: tuple[MarkKind, Output] | None = None
         self.has_woken = False  # The method's task sets this without the turn's lock, when it continues with the outcome.
         self.has_begun = False  # Whether this attempt or an earlier one has begun the wait.
+        self.is_refused = False  # Whether its step or callee has raised a deliberate error, even if the method has not got that.
         self.earlier_waits = 0  # The number of waits for which the method had asked when it got the outcome.
         self.began_at = 0.0  # When this attempt has asked for the wait.
         self.lasted = 0.0  # The seconds from then until the phase RELEASED, if the method is a coroutine.

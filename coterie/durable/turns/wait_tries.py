@@ -92,6 +92,7 @@ class RetriedWaits(LeavingWaits):
             refusal = InvalidRequest(outcome.data.decode(errors="replace"))
             self._fail_try(wait, refusal, describe(refusal))
         elif is_seen_by_caller(error := error_for(start.ask, outcome)):
+            wait.is_refused = is_deliberate(error)
             self._set_ready(wait, error)
         elif start.sees_error:  # No retry can mend this error, so it must end the message if the method passes it on.
             self._set_ready(wait, deliberate(error))
@@ -103,6 +104,7 @@ class RetriedWaits(LeavingWaits):
     def _take_failure(self, wait: Tracked, mark: Output) -> None:
         error = error_of_mark(wait.start, mark)
         wait.interruption = MarkKind(mark.target)
+        wait.is_refused = wait.interruption is MarkKind.RAISED
         if isinstance(wait.start, NodeWaitStart):
             wait.start.note_end(mark)
         if wait.interruption is MarkKind.RAISED and not is_deliberate(error):  # This process can't rebuild the step's error.
@@ -142,6 +144,7 @@ class RetriedWaits(LeavingWaits):
 
     def _fail_step(self, wait: Tracked, event: StepFailed) -> None:
         self._leave_function(wait, event.wait)
+        wait.is_refused = event.outcome is not None
         if wait.phase is TrackedPhase.ENDED:
             resolve_wait(wait, event.error)
         elif wait.interruption is not None and not self._is_ending:

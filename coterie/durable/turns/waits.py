@@ -4,19 +4,19 @@
 2. The method gets one outcome at a time. Once further work follows an outcome, each later attempt gets it in the same order.
 3. Nothing new begins until the method has asked for the whole stored path. If the method doesn't, the attempt fails with `PathChanged`.
 
-This file replays the path, and orders the outcomes. It builds on `wait_tries`, `wait_leaving` and `wait_table`.
+This file replays the path, and orders the outcomes. It builds on `overtaken`, `wait_tries`, `wait_leaving` and `wait_table`.
 """
 
 from __future__ import annotations
 
 import heapq
 import math
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from itertools import islice
 from typing import Final
 
 from coterie.actors.errors import DeadlineExceeded, InvalidRequest, PathChanged
-from coterie.durable.encoding.failures import is_refusal, is_unstorable, overtime, ungrouped
+from coterie.durable.encoding.failures import is_deliberate, is_refusal, is_unstorable, overtime, ungrouped
 from coterie.durable.turns.asks import (
     RUN,
     Asked,
@@ -36,20 +36,24 @@ from coterie.durable.turns.asks import (
     StepFailed,
     StepStart,
     Uncancelled,
+    Unwanted,
     Wait,
     WaitEvent,
     Woken,
     beginning_of,
+    has_effect,
 )
 from coterie.durable.turns.cursor import Cursor
 from coterie.durable.turns.failed_gather import FailedGather
 from coterie.durable.turns.input_check import InputCheck
+from coterie.durable.turns.last_answer import LastAnswer
+from coterie.durable.turns.overtaken import OvertakenWaits
 from coterie.durable.turns.surroundings import Surroundings
 from coterie.durable.turns.tracked_wait import Tracked, TrackedPhase
 from coterie.durable.turns.wait_errors import causes_of, describe_wait, listed
 from coterie.durable.turns.wait_names import WaitNames
 from coterie.durable.turns.wait_table import UNDER_WAY, Waiter, resolve_wait
-from coterie.durable.turns.wait_tries import RetriedWaits, remark_on_retries
+from coterie.durable.turns.wait_tries import remark_on_retries
 from coterie.state.durable.journal_values import (
     Departure,
     EventKind,
@@ -63,7 +67,7 @@ from coterie.state.durable.paths import LATE, ORPHANED, failure_id
 _METHOD_HAS_ENDED: Final = "the method that made this ask or step has ended"
 
 
-class Waits(RetriedWaits):
+class Waits(OvertakenWaits):
     """The asks and steps of one attempt. Call `flush` at `wake_at`.
 
     Args:
@@ -89,6 +93,7 @@ class Waits(RetriedWaits):
         self._arrived: list[tuple[int, int, Tracked]] = []
         self._patches: dict[str, bool] = {}
         self._gather: FailedGather | None = None
+        self._last_answers: list[LastAnswer] = []
 
         self._activity = 0
         self._settled_at = -1  # The `_activity` at which the loop has last settled.
@@ -123,20 +128,32 @@ class Waits(RetriedWaits):
             error = error.exceptions[0]
         return any(each.outcome is error and each.interruption is MarkKind.CANCELLED for each in list(self._tracked.values()))
 
-    def was_surprised_by(self, error: BaseException) -> bool:
+    def _was_surprised_by(self, error: BaseException) -> bool:
         """Return whether the method has passed on a wait's error without further work."""
         waits = self._tracked.values()
         failed = [each for each in waits if any(each.outcome is part for part in ungrouped(error))]
         return any(not any(later.has_begun for later in islice(waits, each.earlier_waits, None)) for each in failed)
 
+    def _not_undone_by(self, error: BaseException) -> list[Tracked]:
+        """Return the work that a wait's error leaves behind, if it ends the message."""
+        if not is_refusal(error) or self.is_own_cancel(error) or not self._was_surprised_by(error):
+            return []
+        causes = {id(each) for each in ungrouped(error)}
+        begun = (each for each in self._tracked.values() if each.has_begun and has_effect(each.start))
+        return [each for each in begun if not each.is_refused and id(each.outcome) not in causes]
+
+    def describe_not_undone(self, error: BaseException) -> str:
+        """Name the other steps and asks that may have had an effect before that error."""
+        return listed(describe_wait(each.start) for each in self._not_undone_by(error))
+
     def describe_effects(self) -> str:
         """Name the asks and steps that may have had an effect."""
-        return listed(describe_wait(each.start) for each in self._tracked.values() if _has_effect(each.start))
+        return listed(describe_wait(each.start) for each in self._tracked.values() if has_effect(each.start))
 
     def describe_finished(self) -> str:
         """Name those that have succeeded."""
         finished = [each.start for each in self._tracked.values() if isinstance(each.outcome, Output)]
-        return listed(describe_wait(each) for each in finished if _has_effect(each))
+        return listed(describe_wait(each) for each in finished if has_effect(each))
 
     def remark_on(self, error: BaseException) -> str:
         """Return what an operator should know about the error of the attempt, or ""."""
@@ -276,6 +293,8 @@ class Waits(RetriedWaits):
         self._note_woken()
         if self._inputs.is_due and not self._cursor.owes_waits and not self._is_ending:
             self._judge_inputs()
+        if self._unwanted and not self._is_ending:
+            self._cancel_unwanted()
         if self._cursor.is_done and not self._is_ending:
             self._begin_held()
             self._land_cancel()
@@ -311,16 +330,17 @@ class Waits(RetriedWaits):
         if self._has_departure:
             self._has_departure = False
             self._store(departure=Departure(self._cursor.path.departure.number))
-        held: Collection[Tracked] = self._in[TrackedPhase.HELD]
+        if not (self._in[TrackedPhase.HELD] or self._in[TrackedPhase.DEFERRED]):
+            return
+        held = self._admit_held()
         if self._gather is not None:
             held = list(filter(self._gather.admits, held))
-        if not held or not self._is_settled(next(iter(held))):
+        if not held or not self._is_settled(held[0]):
             return
         if self._turn.is_closing:  # The end of the grace period could cut the work off, or the stop could look like the method's own.
             self.has_withheld_step = True
             return
-        waits = list(held)
-        if new := [each for each in waits if each.error is None and self._cursor.is_new(each.id)]:
+        if new := [each for each in held if each.error is None and self._cursor.is_new(each.id)]:
             for wait in new:
                 self._recorder.note(wait.beginning)
                 if isinstance(wait.start, NodeWaitStart) and wait.start.problem:
@@ -329,7 +349,7 @@ class Waits(RetriedWaits):
             self._unused = None
             self._turn.note_begun()
         began = self._cursor.began
-        for wait in waits:
+        for wait in held:
             if isinstance(wait.start, NodeWaitStart):  # A wait that takes over after a dropped value counts from the first beginning.
                 began.setdefault(wait.id, began.get(wait.start.wanted.dropped, self._now()))
             if (seconds := wait.start.give_up_after) is not None and wait not in self._limited:
@@ -354,7 +374,7 @@ class Waits(RetriedWaits):
         if wait is None or wait.phase is not TrackedPhase.READY:
             return
         seconds = wait.began_at + self._cursor.duration_of(wait.id) - self._now()
-        timeouts = 0 if wait.has_awaited_timeouts or not _has_effect(wait.start) else self._cursor.timeouts_before(wait.id)
+        timeouts = 0 if wait.has_awaited_timeouts or not has_effect(wait.start) else self._cursor.timeouts_before(wait.id)
         if timeouts and wait.start.on_postponed is not None:
             self._move(wait, TrackedPhase.PACED)
             wait.has_awaited_timeouts = True
@@ -419,7 +439,7 @@ class Waits(RetriedWaits):
             self._freed += self._freed_by(wait)  # A replayed wait counts nothing, or each return of a call would earn its whole journal.
             is_refused = wait.start.is_ask and isinstance(wait.outcome, BaseException) and wait.failure is None
             mark = wait.failure and self._mark(wait, *wait.failure)
-            label = f"{LATE}{wait.start.timeouts_before}" if wait.start.timeouts_before and _has_effect(wait.start) else ""
+            label = f"{LATE}{wait.start.timeouts_before}" if wait.start.timeouts_before and has_effect(wait.start) else ""
             self._recorder.note_end(wait.id, mark, wait.start.entry_id if is_refused else b"", wait.lasted, label)
             if is_refused and isinstance(wait.outcome, BaseException) and is_refusal(wait.outcome):
                 self._recorder.keep_refusal(wait.start.entry_id)
@@ -448,6 +468,9 @@ class Waits(RetriedWaits):
             case Cancelled():
                 self._note_activity()
                 self._stop(wait, event.error)
+                self._note_cancelled(wait, event)
+            case Unwanted():
+                self._unwanted[wait] = event.cancel
             case Interruptible() if wait.phase is TrackedPhase.RUNNING:
                 wait.interrupt = event.interrupt
                 self._review(wait)
@@ -469,12 +492,23 @@ class Waits(RetriedWaits):
                 self._gather = None
             case MethodEnded():
                 self._has_method_ended = True
+                self._read_last_answers(event)
             case SignalUsed():
                 self._note_woken()
                 self._recorder.note_used(wait.id, start.name)
             case Inspected():
                 self._idling.take_work(event.period, event.work)
         self._advance()
+
+    def _read_last_answers(self, event: MethodEnded) -> None:
+        """Find out whether the open asks are refused too, if a letter depends on that."""
+        message = self._turn.current
+        waits = self._not_undone_by(event.error) if self.failure is None and message is not None and message.asks else []
+        if not any(isinstance(each.outcome, Output) for each in waits):
+            self._last_answers = [LastAnswer(each, each.start) for each in waits if isinstance(each.start, Asked)]
+            for answer in self._last_answers:
+                event.answers.append(answer.arrived)
+                self._turn.read_outcome(answer.request)
 
     def _stop(self, wait: Tracked, error: BaseException) -> None:
         """End a wait whose task has been cancelled, even if its outcome is on its way."""
@@ -519,6 +553,8 @@ class Waits(RetriedWaits):
             self.unstorable = error if is_unstorable(error) else self.unstorable
             self.fail(error)
             self._close(wait)
+        elif wait in self._running:  # The thread of a stopped step has raised this error.
+            wait.is_refused = is_deliberate(error)
         self._advance()
 
     # -- time, and the end of the attempt ---------------------------------------------------------------------------------------
@@ -593,6 +629,8 @@ class Waits(RetriedWaits):
         self._note_woken()
         self._has_method_ended = True
         self._recorder.drop_results()
+        for answer in self._last_answers:
+            answer.request.is_open = False
         self._end_all(error)
         self._idling.end()
         self._turn.batch().growth -= self._freed
@@ -607,12 +645,8 @@ class Waits(RetriedWaits):
     def replay_instead_of_commit(self) -> bool:
         """Let a finished method run again, and return True, if a step or ask is new."""
         self._note_woken()
-        if not any(_has_effect(each.start) and not self._cursor.knows(each.id) for each in self._tracked.values()):
+        if not any(has_effect(each.start) and not self._cursor.knows(each.id) for each in self._tracked.values()):
             return False
         self._bind()
         self._end_for_replay()
         return True
-
-
-def _has_effect(start: Beginning) -> bool:
-    return not (isinstance(start, Guard) or (isinstance(start, NodeWaitStart) and start.is_timed))

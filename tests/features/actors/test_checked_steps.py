@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import Counter
+from collections.abc import Callable
 from uuid import uuid4
 
 import pytest
@@ -41,6 +43,13 @@ class Stock(ClusterActor[None]):
     def take(self) -> None:
         raise SoldOut
 
+    def take_later(self) -> None:
+        self.node.sleep("count", 0.1)
+        raise SoldOut
+
+    def reserve(self) -> None:
+        self.node.sleep("count", "1h")
+
 
 class Order(AsyncClusterActor[str]):
     async def _take(self) -> None:
@@ -65,6 +74,25 @@ class Order(AsyncClusterActor[str]):
             if self.key not in repaired:
                 raise
             self.state = "refunded"
+
+    async def place_beside(self, other: str, in_group: bool) -> None:
+        def slowly(function: Callable[[], object]) -> None:
+            time.sleep(0.3)
+            function()
+
+        stock = self.node.actor_named("stock", Stock, key=self.key)
+        begin = {
+            "step": lambda: self.node.step("charge", slowly, int),
+            "ask": lambda: stock.ask(Stock.reserve),
+            "refused step": lambda: self.node.step("charge", slowly, refuse),
+            "refused ask": lambda: stock.ask(Stock.take_later),
+        }[other]
+        if in_group:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(begin())
+                group.create_task(self._take())
+        else:
+            await asyncio.gather(begin(), self._take())
 
     async def relay(self, key: str, how: str = "callee") -> None:
         await self.node.actor_named("order", Order, key=key).ask(Order.place, how)
@@ -99,6 +127,17 @@ def test_only_an_unhandled_error_of_a_wait_after_work_leaves_a_letter(cluster, h
     letters = cluster.actor_operator("order").letters(key=how)["letters"]
     assert len(letters) == (how in ("callee", "step", "group"))
     assert all("nothing has undone the step 'charge'" in each["reason"] for each in letters)
+
+
+@pytest.mark.parametrize("in_group", [False, True])
+@pytest.mark.parametrize("other", ["step", "ask", "refused step", "refused ask"])
+def test_work_beside_the_error_leaves_a_letter_unless_it_is_refused_too(cluster, other, in_group):
+    key = f"{other} {in_group}"
+    with pytest.raises(SoldOut):
+        cluster.actor_named("order", Order, key=key).ask(Order.place_beside, other, in_group)
+    letters = cluster.actor_operator("order").letters(key=key)["letters"]
+    assert len(letters) == (other in ("step", "ask"))
+    assert all(f"nothing has undone the {other}" in each["reason"] and "take" not in each["reason"] for each in letters)
 
 
 @pytest.mark.parametrize("caller", ["client", "actor"])

@@ -2,10 +2,11 @@
 
 import asyncio
 import contextlib
+import threading
 
 import pytest
 
-from coterie import GaveUp, InvalidRequest
+from coterie import GaveUp, InvalidRequest, Retry
 from coterie.durable.call.branches import CallBranches
 from coterie.durable.call.loop_timeouts import LoopTimeouts
 from tests.unit.durable.stories import ASYNC, Courier, Declined, Story, stories
@@ -41,6 +42,52 @@ def test_a_deliberate_error_skips_no_forgotten_undo(story):
 
     story.start(version)
     with pytest.raises(InvalidRequest, match=r"has not awaited its step\('refund'"):
+        story.place()
+
+
+def test_further_work_excuses_no_forgotten_undo(story):
+    async def version(order):
+        try:
+            await order.step("ship")
+        except Declined:
+            order.node.step("refund", int)
+            await order.step("mail")
+            raise
+
+    story.services.declines.add("ship")
+    story.start(version)
+    with pytest.raises(InvalidRequest, match=r"has not awaited its step\('refund'"):
+        story.place()
+
+
+def test_the_loser_of_a_race_excuses_no_forgotten_await(story):
+    async def version(order):
+        order.node.step("charge", int)
+        tasks = [asyncio.create_task(order.step(name)) for name in ("quick", "slow")]
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        tasks[1].cancel()
+
+    story.services.hangs.add("slow")
+    story.start(version)
+    with pytest.raises(InvalidRequest, match=r"has not awaited its step\('charge'"):
+        story.place()
+
+
+def test_an_error_may_skip_a_step_that_the_method_has_prepared(story):
+    async def version(order):
+        async def deliver():
+            mail = order.node.step("mail", int)
+            await order.step("ship")
+            await mail
+
+        with contextlib.suppress(Declined):
+            await deliver()
+        await order.step("refund")
+        raise Declined("sorry")
+
+    story.services.declines.add("ship")
+    story.start(version)
+    with pytest.raises(Declined, match="sorry"):
         story.place()
 
 
@@ -201,6 +248,127 @@ def test_a_call_whose_orphans_have_outlasted_its_undo_continues(story, monkeypat
     assert (sorted(story.done), story.ended) == (["breakfast", "cancel ['hotel']", "charge", "hotel", "refund"], 1)
 
 
+async def beside_a_task(charge, ship):
+    payment = asyncio.create_task(charge)
+    await ship
+    await payment
+
+
+async def until_first_exception(charge, ship):
+    done, _ = await asyncio.wait([asyncio.create_task(charge), asyncio.create_task(ship)], return_when=asyncio.FIRST_EXCEPTION)
+    await done.pop()
+
+
+SHAPES = {
+    "task": beside_a_task,
+    "wait": until_first_exception,
+    "nested gather": lambda charge, ship: asyncio.gather(asyncio.gather(charge), ship),
+}
+
+
+@pytest.mark.parametrize("is_refund_stuck", [False, True])
+@pytest.mark.parametrize("shape", SHAPES)
+def test_no_retry_of_a_charge_follows_its_refund(story, shape, is_refund_stuck):
+    async def version(order):
+        try:
+            await SHAPES[shape](order.step("charge"), order.step("ship", attempts=1))
+        except GaveUp:
+            await order.step("refund")
+            await order.step("mail")
+
+    story.services.go_down("charge", "ship")
+    story.start(version)
+    if is_refund_stuck:
+        story.place_until("refund")
+        story.resume()
+    else:
+        story.place()
+    assert (story.done, story.ended) == (["refund", "mail"], 1)
+
+
+@pytest.mark.parametrize("how", ["await", "race", "event"])
+def test_a_step_is_tried_again_if_the_method_needs_it_after_an_error(story, how):
+    async def version(order):
+        payment = asyncio.create_task(order.step("charge"))
+        with contextlib.suppress(GaveUp):
+            await order.step("gift", attempts=1)
+        await order.step("mail")
+        if how == "race":
+            rival = asyncio.create_task(order.step("rival"))
+            await asyncio.wait([payment, rival], return_when=asyncio.FIRST_COMPLETED)
+            rival.cancel()
+        elif how == "event":
+            is_paid = asyncio.Event()
+            payment.add_done_callback(lambda _: is_paid.set())
+            await is_paid.wait()
+        else:
+            await payment
+
+    story.services.go_down("charge", "gift")
+    story.services.hangs.add("rival")
+    story.start(version)
+    story.place_until("mail")
+    story.services.hangs.add("rival")
+    story.resume()
+    assert (story.done, story.ended) == (["mail", "charge"], 1)
+
+
+def test_awaiting_a_cancelled_task_of_a_failed_gather_names_the_remedy(story):
+    async def version(order):
+        payment = asyncio.create_task(order.step("charge"))
+        with contextlib.suppress(GaveUp):
+            await asyncio.gather(payment, order.step("gift", attempts=1))
+        await order.step("mail")
+        await payment
+
+    story.services.go_down("charge", "gift")
+    story.start(version)
+    with pytest.raises(InvalidRequest, match=r"asyncio\.gather.*return_exceptions=True"):
+        story.place()
+
+
+@pytest.mark.parametrize("cause", ["error", "error after a step", "race", "timeout"])
+def test_only_an_error_lets_the_next_step_wait_for_the_thread_of_a_cancelled_one(story, cause):
+    is_running = threading.Event()
+    may_end = threading.Event()
+    has_ended = threading.Event()
+
+    def charge() -> None:
+        is_running.set()
+        may_end.wait(30)
+        story.done.append("charge")
+        has_ended.set()
+
+    async def version(order):
+        async def ship():
+            try:
+                await order.step("ship")
+            finally:
+                if cause == "error after a step":
+                    await order.node.step("log", int)
+
+        with contextlib.suppress(ExceptionGroup, TimeoutError):
+            async with asyncio.timeout(None) as limit, asyncio.TaskGroup() as group:
+                payment = group.create_task(order.node.step("charge", charge))
+                await order.node.step("start", lambda: is_running.wait(30) and None)
+                if cause == "race":
+                    payment.cancel()
+                elif cause == "timeout":
+                    limit.reschedule(0)
+                else:
+                    group.create_task(ship())
+        if cause.startswith("error"):
+            asyncio.get_running_loop().call_later(0.1, may_end.set)  # A refund that isn't held back runs within this time.
+        await order.step("refund")
+        may_end.set()
+        await asyncio.to_thread(has_ended.wait, 30)
+
+    story.services.declines.add("ship")
+    story.start(version)
+    story.place()
+    assert story.done == (["charge", "refund"] if cause.startswith("error") else ["refund", "charge"])
+
+
 async def within_timeout(wait):
     async with asyncio.timeout(3600):
         await wait
@@ -219,6 +387,21 @@ def test_a_wait_under_a_timeout_of_asyncio_is_refused(story, limit):
     story.start(lambda order: LIMITS[limit](order.wait_for("approval")))
     with pytest.raises(InvalidRequest, match="the wait_for 'approval' under one of asyncio's timeouts"):
         story.place()
+
+
+def test_a_timeout_expires_around_a_step_that_has_raised_retry(story):
+    async def limited() -> None:
+        raise Retry(after="1h")
+
+    async def version(order):
+        try:
+            await asyncio.wait_for(order.node.step("charge", limited), 0.2)
+        except TimeoutError:
+            await order.step("late")
+
+    story.start(version)
+    story.place()
+    assert (story.done, story.ended) == (["late"], 1)
 
 
 def test_a_timeout_beside_a_sleep_is_no_mistake(story):

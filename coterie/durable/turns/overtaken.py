@@ -1,0 +1,64 @@
+"""Keeps a step or an ask from following what may be its undo. Pure code.
+
+After one wait's error, the method may begin further work while another wait is still open. `call/overtaking.py` finds those waits.
+Their retries wait for that work, and none follows once the method has returned without awaiting them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from coterie.durable.turns.asks import Cancelled
+from coterie.durable.turns.cursor import Cursor
+from coterie.durable.turns.surroundings import Surroundings
+from coterie.durable.turns.tracked_wait import Tracked, TrackedPhase
+from coterie.durable.turns.wait_table import Waiter
+from coterie.durable.turns.wait_tries import RetriedWaits
+from coterie.state.durable.messages import Identity
+
+
+class OvertakenWaits(RetriedWaits):
+    """The layer of `Waits` that orders an undo and the waits beside its cause."""
+
+    def __init__(self, turn: Waiter, around: Surroundings, message: Identity, cursor: Cursor, began: float, blocks: bool) -> None:
+        super().__init__(turn, around, message, cursor, began, blocks)
+        # The method has returned without these waits. Each has the function that cancels its task, until that has been called.
+        self._unwanted: dict[Tracked, Callable[[], object] | None] = {}
+        self._cut_off: list[Tracked] = []  # An error has cancelled these steps while their functions ran.
+
+    def _note_cancelled(self, wait: Tracked, event: Cancelled) -> None:
+        if event.follows_error and wait in self._running:  # The thread of a plain function continues, and no undo may overtake it.
+            self._cut_off.append(wait)
+
+    def _cancel_unwanted(self) -> None:
+        """Cancel them in place of a retry. A replay does so where its path says."""
+        for wait, cancel in list(self._unwanted.items()):
+            is_stopped_here = wait.phase is TrackedPhase.PARKED and (event := self._cursor.next) is not None and event.wait == wait.id
+            if wait.phase is TrackedPhase.ENDED:
+                del self._unwanted[wait]
+            elif cancel is not None and (is_stopped_here or _needs_retry(wait)):
+                self._unwanted[wait] = None
+                cancel()
+
+    def _admit_held(self) -> list[Tracked]:
+        """Defer the retries that must wait, and return the waits that may begin."""
+        held = self._in[TrackedPhase.HELD]
+        deferred = self._in[TrackedPhase.DEFERRED]
+        for wait in [*deferred, *(each for each in held if each.start.is_left_behind)]:
+            phase = TrackedPhase.DEFERRED if self._must_defer(wait) else TrackedPhase.HELD
+            if wait.phase is not phase:
+                self._move(wait, phase)
+        self._cut_off = [each for each in self._cut_off if each in self._running]
+        return [] if self._cut_off else [each for each in held if not (each in self._unwanted and _needs_retry(each))]
+
+    def _must_defer(self, wait: Tracked) -> bool:
+        start = wait.start
+        is_due = _needs_retry(wait) and self._now() >= wait.postponed_until
+        return is_due and start.is_left_behind and not start.is_orphan and any(each.start.overtakes for each in self._open.values())
+
+
+def _needs_retry(wait: Tracked) -> bool:
+    """Return whether a wait can end only through a further try."""
+    if wait.phase is TrackedPhase.HELD:  # A crash may have cut off a step, but the callee of an ask continues.
+        return wait.failures > 0 if wait.start.is_ask else wait.has_begun
+    return wait.phase in (TrackedPhase.PAUSED, TrackedPhase.POSTPONED, TrackedPhase.DEFERRED)
