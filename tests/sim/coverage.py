@@ -337,6 +337,7 @@ REFUNDS = {
     "refunds": tuple(f"refunds after {error}" for error in FAILURES),
     "replays": tuple(f"replays of {error}" for error in FAILURES),
     "services": ("lost answers of ship", "lost answers of refund", "successes after an undo", "parcels beyond recall"),
+    "endings": ("letters of asks", "steps postponed"),
     "giving up": ("steps given up", "asks given up", "long pauses in an outage", "steps out of attempts", "pauses outside the process"),
     "deploys": ("attempts of the bad version", "changed paths", "old sides of the patch", "new sides of the patch"),
     "answers": tuple(f"cancels {outcome}" for outcome in ("removed", "requested", "too_late", "unknown")),

@@ -67,6 +67,18 @@ class AdoptionTruth(RefundTruth):
         self.by_seq[job.place, message.seq] = job
         super().begin_call(job, record, message)
 
+    def _left_letter(self, job: Job, error: str) -> None:
+        has_format = self.state.actors.format >= FORMAT_15
+        self._kernel.require(has_format or not job.is_ask, f"format: {job} leaves a letter that 0.11.0 would requeue with all others")
+        super()._left_letter(job, error)
+
+    def alerted(self, text: str, key: str) -> None:
+        super().alerted(text, key)
+        # A process that doesn't know of format 15 logs an error in place of the letter of an ask.
+        for job in self.jobs.values() if "nothing has undone" in text else ():
+            if isinstance(job, Order) and job.is_ask and job.place[1] == key and job.branch is not None and not job.has_ended:
+                job.is_reported = True
+
     def _failed(self, job: Job, error: str) -> None:
         if job not in self.skipped:
             super()._failed(job, error)
@@ -89,6 +101,7 @@ class AdoptionWorld(RefundWorld):
     """
 
     fault_seconds = 4.0
+    postpones = False
 
     def __init__(self, seed: int, nodes: int = 3, faults: Collection[str] = ()) -> None:
         super().__init__(seed, nodes, faults)

@@ -14,7 +14,7 @@ from typing import Any
 from coterie.actors.errors import AlreadyApplied, HandlerFailed
 from coterie.actors.handler import Record
 from coterie.proto.command import decode_command
-from coterie.proto.dead_letter import PREFIX
+from coterie.proto.dead_letter import ANSWERED, PREFIX
 from coterie.state.codec import decode
 from coterie.state.durable.commands import Checkpoint, KeyCommit
 from coterie.state.durable.messages import Message
@@ -116,9 +116,9 @@ class OrderTruth(StepTruth):
         for headers in [each.headers for each in commit.outputs if each[:2] == ("publish", RULES.letters)]:
             kernel.seen["dead letters"] += 1
             errors.append(headers[PREFIX + "reason"])
-            job = self._tells.get((place, int(headers[PREFIX + "seq"])))
+            job = (self._asks if ANSWERED in headers else self._tells).get((place, int(headers[PREFIX + "seq"])))
             kernel.require(job is not None, f"place: a message to {place} steps aside without a call, for {errors[-1]!r}")
-            self._failed(job, errors[-1])
+            self._left_letter(job, errors[-1])
         for seq, reply in commit.replies.items():
             if reply.kind == "error" and (job := self._asks.get((place, seq))) is not None:
                 errors.append(reply.data.decode())
@@ -137,6 +137,11 @@ class OrderTruth(StepTruth):
         has_deadlock = any(error.startswith("Deadlock") for error in errors)
         kernel.require(bool(report) or not has_deadlock, f"report: in {place}, a deadlock ends half-done work in silence")
         kernel.require(not report or has_deadlock, f"report: in {place}, {report}")
+
+    def _left_letter(self, job: Job, error: str) -> None:
+        # A step follows each error that an order passes on, so no ask may leave a letter.
+        self._kernel.require(not job.is_ask, f"letter: {job} leaves one, for {error!r}")
+        self._failed(job, error)
 
     def _failed(self, job: Job, error: str) -> None:
         kernel = self._kernel

@@ -12,7 +12,7 @@ from enum import Enum, auto
 from functools import partial
 from typing import Any
 
-from coterie.actors.errors import CallCancelled, DeadlineExceeded, GaveUp
+from coterie.actors.errors import CallCancelled, DeadlineExceeded, GaveUp, Retry
 from coterie.state.durable.messages import Identity
 from tests.sim.state.actor_hosts import PlannedError, Refused
 from tests.sim.state.order_actors import AsyncTrader, BlockingTrader, OldAsyncTrader, OldBlockingTrader, Trader, awaited
@@ -172,6 +172,9 @@ class Seller(Trader):
             raise
 
     def _serve(self, order: Order, service: str, key: str) -> bool:
+        if service == "ship" and (order.outage == "postpones" or self._is_due(order, "rate limit")):
+            self._kernel.seen["steps postponed"] += 1
+            raise Retry(after="1h" if order.outage == "postpones" else 0.05)  # This must not count as a failed try.
         try:
             return self._try_service(order, service, key)
         except Exception:

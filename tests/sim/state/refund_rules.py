@@ -63,7 +63,7 @@ class Order(Job):
     seconds: float = 0.0  # of that limit
     tries: int = 0  # This number of `attempts` can replace `give_up_after`.
     undoes: bool = True  # If this is False, the order catches nothing.
-    outage: str = ""  # each try to ship it "fails", or "hangs"
+    outage: str = ""  # each try to ship it "fails", "hangs", or "postpones" the step for an hour
     has_guard: bool = False  # it calls `refuse_cancel` before it ships
     shipping: Errand | None = None  # None: a step does it
     refunding: Errand | None = None
@@ -158,10 +158,18 @@ class RefundTruth(OrderTruth):
         for order in causes:
             order.is_reported = True
 
+    def _left_letter(self, job: Job, error: str) -> None:
+        if isinstance(job, Order) and not job.undoes and error.startswith("GaveUp"):
+            self._kernel.seen["letters of asks"] += job.is_ask
+            job.is_reported = True
+            self._failed(job, error)
+        else:
+            super()._left_letter(job, error)
+
     def _failed(self, job: Job, error: str) -> None:
         if isinstance(job, Order) and job.is_removed:
             return
-        if isinstance(job, Order) and not job.undoes and error.startswith("CallCancelled"):
+        if isinstance(job, Order) and not job.undoes and error.startswith(("CallCancelled", "GaveUp")):
             job.error = error
         else:
             super()._failed(job, error)
@@ -244,7 +252,7 @@ class RefundTruth(OrderTruth):
         kernel.require(not (order.must_be_cancelled and order.parcels), f"cancel: {order} has passed its guard after a cancel")
         if not order.undoes and order.branch is not None:  # nothing undoes its work, so an operator must
             is_half_done = order.has_receipt or order.branch[1].point != "charge"
-            kernel.require(order.is_reported or not is_half_done, f"report: a cancel ends {order} half done, in silence")
+            kernel.require(order.is_reported or not is_half_done, f"report: {order} ends half done, in silence")
             return
         is_accepted = (order.has_begun or order.is_confirmed) and not order.is_removed
         kernel.require(bool(order.booked) or not is_accepted, f"place: {order} is gone, with {order.error!r}")

@@ -5,7 +5,8 @@ It has the runners, the callers and the faults of `orders`. Steps or callees shi
 may succeed afterwards, and the answers of refunds get lost. Any attempt may fail after its undo. Customers cancel at any time, also twice.
 
 For some orders the courier stays down, so only giving up or a cancel can end them. In most seeds, a coroutine soon leaves its process for
-a pause. In some, a pause outlasts the run. An operator then ends all pauses except those of an outage.
+a pause. In some, a pause outlasts the run. An operator then ends all pauses except those of an outage. Some steps raise
+`Retry`, which uses no attempt. Some orders don't catch `GaveUp`, and must then leave a letter, even as asks.
 
 Three versions of the shop run side by side: the original, one with a further step behind `patched`, and a bad one. The bad one charges a
 begun order under another name, or ends it at once. When the faults end, the patched version replaces the others.
@@ -59,6 +60,7 @@ class RefundWorld(OrderWorld):
     fault_seconds = 3.0
     guarding = 0.25  # the share of the orders that call `refuse_cancel`
     cancelling = 0.4  # likewise, that get a cancel although they could end without one
+    postpones = True  # Whether steps may raise `Retry`.
 
     def __init__(self, seed: int, nodes: int = 3, faults: Collection[str] = ()) -> None:
         super().__init__(seed, nodes, faults)
@@ -145,6 +147,12 @@ class RefundWorld(OrderWorld):
         if order.limit is Limit.GIVE_UP and can_count and kernel.chance(0.6):
             order.tries = kernel.random.choice((1, 2, 3))
             order.seconds = 0.0
+        if order.limit is Limit.GIVE_UP and order.value % 5 == 0:
+            order.undoes = False
+        if self.postpones and order.shipping is None and order.value % 3 == 0:
+            order.faults["rate limit"] = order.tries
+            if order.outage == "fails" and not order.tries:
+                order.outage = "postpones"
 
     def _plan_timeout_or_refusal(self, order: Order) -> None:
         order.seconds = self.kernel.random.choice((0.003, 0.01, 0.05, 0.3))
