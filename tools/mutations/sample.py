@@ -40,18 +40,32 @@ def _statements_in_functions(source: str) -> dict[int, int]:
     """Map each line in the body of a function to the first line of its statement."""
     functions = [node for node in ast.walk(ast.parse(source)) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
     nodes = [node for function in functions for part in function.body for node in ast.walk(part) if isinstance(node, ast.stmt)]
-    return {line: node.lineno for node in nodes for line in range(node.lineno, (node.end_lineno or 0) + 1)}
+    statements = {line: node.lineno for node in nodes for line in range(node.lineno, (node.end_lineno or 0) + 1)}
+    stubs = {node.lineno for node in nodes if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)}
+    return {line: first for line, first in statements.items() if line not in stubs}  # An overload has its `...` beside its signature.
+
+
+def _without_effect(source: str) -> set[tuple[int, int]]:
+    """Return the lines and columns at which no change alters behaviour: annotations, and `strict` of `zip`."""
+    parts: list[ast.expr] = []
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.AnnAssign):
+            parts.append(node.annotation)
+        elif isinstance(node, ast.Call) and ast.unparse(node.func) == "zip":
+            parts += [keyword.value for keyword in node.keywords]
+    return {(node.lineno, node.col_offset) for part in parts for node in ast.walk(part) if isinstance(node, ast.Constant)}
 
 
 def _changes_of(root: Path, file: Path) -> Iterator[Change]:
     source = file.read_text()
     statements = _statements_in_functions(source)
+    skipped = _without_effect(source)
     operators = {name: get_operator(f"core/{name}")() for name in OPERATORS}
     counts: Counter[str] = Counter()
     for node in ast_nodes(get_ast(source)):
         for name, operator in operators.items():
-            for (line, _), _ in operator.mutation_positions(node):
-                if line in statements:
+            for (line, column), _ in operator.mutation_positions(node):
+                if line in statements and (line, column) not in skipped:
                     yield Change(str(file.relative_to(root)), line, statements[line], name, counts[name])
                 counts[name] += 1
 
