@@ -1,11 +1,16 @@
 """Staged rows reach their key completely or not at all, and never stay for ever."""
 
+import math
+from types import SimpleNamespace
+
 import pytest
 
-from coterie.state.commands import Counted, Done, Refused
+from coterie.actors.replication.messages import Topology
+from coterie.state.commands import Counted, Done, Refused, Stepped
 from coterie.state.durable.commands import DeleteActor, ExpireRows, ReviewActors
+from coterie.state.durable.full_disks import StoppedImports
 from coterie.state.durable.keys import DELETE_STEP
-from coterie.state.durable.repairs import EraseRows, ImportedKey, ImportedShelf, ImportKeys, StageRows
+from coterie.state.durable.repairs import DiscardImport, EraseRows, ImportedKey, ImportedShelf, ImportKeys, StageRows
 from coterie.state.durable.row_values import RowChanges
 from coterie.state.durable.user_rows import STAGED_FOR, number_id
 from tests.support.cores.keys import Replica
@@ -69,3 +74,40 @@ def test_an_interrupted_deletion_of_a_class_leaves_no_part_of_a_key(is_staged):
     assert len(replica.keys.rows.user.rows) == DELETE_STEP
     assert isinstance(replica.do(switch(entries=count)), Refused)
     assert left_after_sweep(replica) == (0, 0, 0)
+
+
+@pytest.mark.parametrize("most", [1, 2, 3, 4])
+def test_a_failed_import_is_discarded_in_steps_that_leave_other_imports_alone(most):
+    replica = Replica()
+    for key, stamp in {"a": "failed", "b": "running", "c": "failed"}.items():
+        replica.do(stage(1, stamp=stamp)._replace(rows=[(key, stage(1).rows[0][1])]))
+    steps = [replica.do(DiscardImport("cart", "failed", most=most))]
+    while steps[-1].next is not None:
+        steps.append(replica.do(DiscardImport("cart", "failed", steps[-1].next, most)))
+    assert (len(steps), [each.stamp for each in replica.keys.rows.user.staged]) == (3 // most + 1, ["running"])
+    assert (left_after_sweep(replica), replica.do(DiscardImport("shop", "failed"))) == ((1, 0, 1), Stepped({}))
+
+
+def test_a_stored_key_is_passed_over_unless_the_import_overwrites():
+    replica = Replica()
+    replica.do(switch())
+    changes = stage(1).rows[0][1]
+    replica.do(StageRows("cart", "first", [("ada", changes), ("bob", changes)]))
+    assert [len(replica.keys.rows.user.staged_for(key)) for key in ("ada", "bob")] == [0, 1]
+
+
+@pytest.mark.parametrize("obstacle", [None, "room", "follower", "further rows"])
+def test_on_a_full_disk_the_leader_discards_an_import_that_has_stopped(obstacle):
+    replica = Replica()
+    leader = StoppedImports(SimpleNamespace(lacks_room=lambda: obstacle != "room"), lambda command, session: replica.do(command))
+    leader.set_topology(Topology(term=1, leader_id="n1", leads=obstacle != "follower"))
+    replica.do(stage(1))
+    staged = []
+    for second in range(6):
+        leader.check(replica.state.actors, second)
+        staged.append(len(replica.keys.rows.user.staged))
+        replica.now += 1000
+        if obstacle == "further rows":
+            replica.do(stage(2 + second))
+    assert staged == [1] * 5 + [obstacle is not None]
+    assert leader.wake_at(replica.state.actors) == (math.inf if obstacle == "follower" else 6)

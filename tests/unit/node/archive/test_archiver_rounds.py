@@ -1,0 +1,441 @@
+"""The two threads of the archiver upload, take bases, prune and report. They run in turns, on a clock that the test moves."""
+
+import heapq
+import io
+import itertools
+import threading
+from types import SimpleNamespace
+
+import pytest
+
+from coterie import Config
+from coterie.actors.management.messages import TakenBackup
+from coterie.actors.messages.status import ArchiveStatus
+from coterie.actors.raft.log import FORCED_TERMS, MemoryLog
+from coterie.actors.raft.messages import GetRaftReport, ReadIndex
+from coterie.actors.runtime.futures import succeeded
+from coterie.node.archive import archiver, reading, writer
+from coterie.node.archive.archiver import EARLY, FRESH, GRACE, TICK, UNREAD, Archiver
+from coterie.node.archive.lineage import Lineage, lineages, new_name, origin_of
+from coterie.node.archive.reports import archive_meta, mismatch_warnings
+from coterie.node.archive.stores import ArchiveError, Unreadable
+from coterie.node.warnings import RECENT
+from coterie.proto import backup
+from coterie.proto.gomsgpack import time_from_unix
+from coterie.proto.raft_messages import COMMAND, Configuration, LogEntry
+from tests.support.cores.small_snapshot import snapshot_of
+
+URL = "file:///archive"
+EPOCH = 1_800_000_000  # The Unix time at which the monotonic clock shows 0.
+
+
+class Turns:
+    """Stands in for the clock, the threads and the event that stops them. Only one thread runs at a time."""
+
+    def __init__(self):
+        self.now = 1000.0
+        self._is_set = False
+        self._sleepers = []
+        self._numbers = itertools.count()
+        self._yielded = threading.Semaphore(0)
+
+    def set(self):
+        self._is_set = True
+
+    def is_set(self):
+        return self._is_set
+
+    def wait(self, seconds):
+        if not self._is_set:
+            heapq.heappush(self._sleepers, (self.now + seconds, next(self._numbers), turn := threading.Semaphore(0)))
+            self._yielded.release()
+            turn.acquire()
+        return self._is_set
+
+    def thread(self, work, name):
+        def run():
+            try:
+                self.wait(0)
+                work()
+            finally:
+                self._yielded.release()
+
+        def start():
+            threading.Thread(target=run, daemon=True).start()
+            self._yielded.acquire()
+
+        return SimpleNamespace(start=start, join=self.run)
+
+    def run(self, seconds):
+        end = self.now + seconds
+        while self._sleepers and self._sleepers[0][0] <= end:
+            self.now, _, turn = heapq.heappop(self._sleepers)
+            turn.release()
+            self._yielded.acquire()
+        self.now = end
+
+
+class Objects(dict):
+    """A store in memory. A request fails if its name contains the text `failing`."""
+
+    url = URL
+    failing = None
+
+    def __init__(self, turns):
+        self._turns = turns
+        self.requests = []
+
+    def _request(self, verb, name):
+        self.requests.append((self._turns.now, verb, name))
+        if self.failing is not None and self.failing in f"{verb} {name}":
+            raise ArchiveError("the bucket is down")
+
+    def put(self, name, data):
+        self._request("put", name)
+        self[name] = data
+
+    def get(self, name):
+        self._request("get", name)
+        if name not in self:
+            raise Unreadable(f"the object {name} is missing")
+        return self[name]
+
+    def names(self, folder):
+        self._request("names", folder)
+        return sorted(name for name in self if name.startswith(f"{folder}/"))
+
+    def folders(self, folder):
+        self._request("folders", f"{folder}.")
+        prefix = f"{folder}/" if folder else ""
+        return sorted({name.removeprefix(prefix).partition("/")[0] for name in self if name.startswith(prefix)})
+
+    def delete(self, names):
+        for name in names:
+            self._request("delete", name)
+            self.pop(name, None)
+
+    def __bool__(self):
+        return True
+
+    def pauses(self, text):
+        """Return the seconds between the requests that contain a text."""
+        times = [time for time, verb, name in self.requests if text in f"{verb} {name}"]
+        return [later - earlier for earlier, later in itertools.pairwise(times)]
+
+    def having(self, text):
+        return [name for name in self if text in name]
+
+
+class Node:
+    """Answers for the Raft node and the supervisor. All its entries are committed."""
+
+    def __init__(self, folder, monkeypatch):
+        self.turns = turns = Turns()
+        self.run = turns.run
+        self.store = Objects(turns)
+        self.log = MemoryLog()
+        self.leads = True
+        self.term = 1
+        self.cluster = "cluster"
+        self.backups = []
+        self.can_back_up = True
+        self._folder = folder
+        monkeypatch.setattr(archiver, "time", SimpleNamespace(monotonic=lambda: turns.now))
+        monkeypatch.setattr(archiver, "threading", SimpleNamespace(Event=lambda: turns))
+        monkeypatch.setattr(archiver, "NodeThread", turns.thread)
+        monkeypatch.setattr(archiver, "open_store", lambda url: self.store)
+        monkeypatch.setattr(writer, "now_ms", lambda: round((EPOCH + turns.now) * 1000))
+        monkeypatch.setattr("coterie.node.archive.terms.write_durably", lambda path, data: None)
+
+    def start(self, entries=2, seconds=5, **settings):
+        self.append(entries)
+        config = Config(node_id="n1", data_dir=self._folder, archive=URL, **settings)
+        self.archiver = Archiver(config, self.log, self, self, lambda: self, lambda: self.cluster)
+        self.archiver.start()
+        self.run(seconds)
+
+    def append(self, count=1):
+        time = time_from_unix(round(EPOCH + self.turns.now) * 10**9)
+        first = self.log.last_index + 1
+        self.log.append([LogEntry(index, self.term, COMMAND, b"data", None, time) for index in range(first, first + count)])
+
+    def ask(self, message, **options):
+        last = self.log.last_index
+        if isinstance(message, GetRaftReport | ReadIndex):
+            return SimpleNamespace(term=self.term, commit_index=last, stored_index=last, index=last)
+        self.backups.append(self.turns.now)
+        if not self.can_back_up:
+            raise OSError("no backup")
+        end = (last, self.log.term(last))
+        content = snapshot_of(last, term=end[1]).content
+        return succeeded(TakenBackup(backup.BackupHeader("n1", "", "", True, 1, end, end, 0, Configuration()), content))
+
+    @property
+    def status(self):
+        return self.archiver.status()
+
+    @property
+    def warnings(self):
+        return {each.facts.code: str(each) for each in self.archiver.warnings()}
+
+    @property
+    def uploaded(self):
+        return max(int(name.rpartition("/")[2].split("-")[2]) for name in self.store.having("/log/"))
+
+    @property
+    def restorable(self):
+        return reading.join(Lineage(self.store, self.status.lineage, ""), None, io.BytesIO()).verified.header.last[0]
+
+
+@pytest.fixture
+def node(tmp_path, monkeypatch):
+    node = Node(tmp_path, monkeypatch)
+    yield node
+    node.archiver.close(finish=False)
+
+
+# -- uploads ----------------------------------------------------------------------------------------------------------------------------
+
+
+def test_a_new_leader_takes_one_base_and_then_uploads_once_in_each_interval(node):
+    node.start(seconds=0, archive_interval=2)
+    assert node.status == ArchiveStatus(URL, behind=0, lineage=lineages(node.store)[0], why="the leader has not looked at the objects yet")
+    for _ in range(9):
+        node.run(1)
+        node.append()
+    assert node.store.pauses("put " + node.status.lineage + "/log/") == [2] * 4
+    assert node.status == ArchiveStatus(URL, lineages(node.store)[0], 1, "", EPOCH + node.backups[0], ())
+    assert (len(node.backups), node.restorable, node.warnings) == (1, 9, {})
+
+
+def test_only_the_leader_of_a_cluster_with_an_id_uploads(node):
+    node.leads = False
+    node.start()
+    assert (node.status, node.warnings, node.store.requests) == (None, {}, [])
+    node.leads = True
+    node.cluster = ""
+    assert node.status == ArchiveStatus(URL, why=UNREAD)
+    node.run(1 + TICK)
+    assert (node.status, node.store.requests) == (ArchiveStatus(URL, behind=1, why=UNREAD), [])
+    node.run(GRACE + TICK)
+    assert node.warnings["archive_behind"].endswith("a lost disk would take recent writes: its requests are slow, or hang")
+    node.cluster = "cluster"
+    node.run(3)
+    assert (node.restorable, node.warnings) == (2, {})
+
+
+def test_a_follower_remembers_how_far_a_term_reached(node):
+    node.leads = False
+    node.start()
+    assert [node.archiver.terms.reached(1, index) for index in (2, 3)] == [True, False]
+    node.append()
+    node.run(1)
+    assert node.archiver.terms.reached(1, 3)
+
+
+@pytest.mark.parametrize(("entries", "is_early"), [(EARLY, False), (EARLY + 1, True)])
+def test_many_entries_are_uploaded_before_the_interval_ends(node, entries, is_early):
+    node.start(archive_interval=60)
+    node.append(entries)
+    node.run(TICK)
+    assert node.uploaded == 2 + entries * is_early
+
+
+@pytest.mark.parametrize(("finish", "uploaded"), [(True, 5), (False, 2)])
+def test_only_a_node_that_finishes_uploads_its_last_entries(node, finish, uploaded, monkeypatch):
+    monkeypatch.setattr(writer, "SEGMENT_ENTRIES", 1)
+    node.start(archive_interval=60)
+    node.append(3)
+    node.archiver.close(finish)
+    assert node.uploaded == uploaded
+
+
+def test_an_outage_is_retried_each_second_reported_at_once_and_logged_once(node, caplog):
+    caplog.set_level("INFO")
+    node.start(seconds=4.5, archive_interval=5)
+    node.store.failing = "put "
+    node.store.requests.clear()
+    node.append()
+    node.run(4)
+    assert node.store.pauses("put ") == [1] * 3
+    assert node.warnings == {"archive_behind": "the leader can't maintain the archive: the bucket is down"}
+    node.run(2 * GRACE)
+    assert node.warnings["archive_behind"] == "the archive is behind, so a lost disk would take recent writes: the bucket is down"
+    node.store.failing = None
+    node.run(1)
+    assert (node.restorable, node.status.why, node.warnings) == (3, "", {})
+    logged = [(each.levelname, each.getMessage()) for each in caplog.records if "archive fails" in each.getMessage()]
+    assert [level for level, _ in logged] == ["WARNING"] and caplog.text.count("the archive works again") == 1
+
+
+@pytest.mark.parametrize(("term", "count"), [(2, 1), (FORCED_TERMS + 1, 2)], ids=["an election", "a recovery"])
+def test_only_a_recovery_begins_another_lineage(node, term, count):
+    node.start()
+    first = node.status.lineage
+    node.term = term
+    node.append()
+    node.run(5)
+    assert len({origin_of(name) for name in lineages(node.store)}) == len(lineages(node.store)) == count
+    assert (node.restorable, node.status.other_lineages, node.warnings) == (3, (first,) * (count - 1), {})
+
+
+def test_a_gap_warns_for_a_while_and_gets_a_base(node, monkeypatch):
+    monkeypatch.setattr(archiver, "RECENT", RECENT / 100)
+    node.start()
+    node.append(5)
+    node.log.compact(5)
+    node.run(5)
+    assert node.warnings["archive_gap"].startswith("the archive lacks the entries 3 to 7,")
+    assert (len(node.backups), node.restorable, node.status.why) == (2, 7, "")
+    node.run(RECENT / 100)
+    assert node.warnings == {}
+
+
+@pytest.mark.parametrize("is_elected", [False, True], ids=["in an audit", "in a new term"])
+def test_a_leader_leaves_a_lineage_to_which_a_copy_has_written(node, is_elected):
+    node.start(seconds=1)
+    left = node.status.lineage
+    copy = SimpleNamespace(log=MemoryLog())
+    copy.log.append([*node.log.entries(1, 2, 1 << 20), LogEntry(3, 7, COMMAND, b"other")])
+    writer.Writer(copy, Lineage(node.store, left, ""), 2, 1).upload(3)
+    before = node.store.having(left)
+    node.term += is_elected
+    node.run(8)
+    assert f"the lineage {left} " in node.warnings["archive_forked"]
+    assert (node.status.other_lineages, node.restorable, node.store.having(left)) == ((left,), 2, before)
+    assert node.store.having(node.status.lineage + "/log/")[0].rpartition("/")[2].startswith(f"{0:012}-2-2-")
+
+
+# -- bases, audits and pruning ----------------------------------------------------------------------------------------------------------
+
+
+def test_the_pause_between_audits_doubles_up_to_a_minute(node):
+    node.start(seconds=200)
+    assert node.store.pauses("folders .")[2:] == [4, 8, 16, 32, 60, 60]
+
+
+def test_a_failed_audit_is_repeated_each_second_and_allows_no_base(node):
+    node.store.failing = "/bases"
+    node.start()
+    assert (node.store.pauses("/bases"), node.backups, node.status.why) == ([1] * 4, [], "the bucket is down")
+
+
+def test_the_pause_between_bases_doubles_while_they_fail(node):
+    node.can_back_up = False
+    node.start(seconds=31)
+    assert [later - earlier for earlier, later in itertools.pairwise(node.backups)] == [2, 4, 8, 16]
+    assert "no backup" in node.status.why
+    assert node.status.behind == 31
+
+
+def test_a_short_outage_repeats_only_the_upload_of_a_part(node):
+    node.store.failing = "/parts/"
+    node.start(seconds=4)
+    assert (node.store.pauses("/parts/"), node.status.why) == ([1] * 3, "the bucket is down")
+    node.store.failing = None
+    node.run(2)
+    assert (len(node.backups), node.restorable, node.status.why) == (1, 2, "")
+
+
+def test_a_deposed_leader_gives_up_its_base(node):
+    node.store.failing = "/parts/"
+    node.start(seconds=2)
+    node.leads = False
+    node.run(2)
+    node.store.requests.clear()
+    node.run(5)
+    assert node.store.requests == []
+
+
+def test_each_replica_that_is_found_to_differ_causes_one_base(node):
+    node.start()
+    counts = []
+    for odd in ({"n2"}, {"n2"}, set(), {"n3"}):
+        node.archiver.odd = frozenset(odd)
+        node.run(5)
+        counts.append(len(node.backups))
+    assert counts == [2, 2, 2, 3]
+
+
+def keep_writing(node, seconds):
+    for _ in range(seconds // 2):
+        node.append()
+        node.run(2)
+
+
+def test_the_archive_reaches_back_as_far_as_it_should_and_little_further(node):
+    node.start(archive_keep=28)
+    keep_writing(node, 50)
+    age = EPOCH + node.turns.now - reading.extent_of(node.store, node.status.lineage).earliest / 1000
+    assert 28 <= age <= 28 + 2 * 28 / 7 + 2
+    assert (node.restorable, node.warnings) == (node.log.last_index, {})
+
+
+def test_a_damaged_base_keeps_older_objects_and_warns(node):
+    node.start(archive_keep=14)
+    keep_writing(node, 4)
+    node.store[node.store.having("/parts/")[1]] = b"damaged"
+    keep_writing(node, 14)
+    assert node.warnings["archive_gap"].startswith("the archive keeps older objects for now, because the object")
+
+
+def test_failed_pruning_is_reported_and_repeated(node):
+    node.store.failing = "delete "
+    node.start(archive_keep=14)
+    keep_writing(node, 24)
+    assert node.warnings == {"archive_behind": "the leader can't maintain the archive: the bucket is down"}
+    assert 2 <= min(node.store.pauses("delete ")) <= max(node.store.pauses("delete ")) <= 4
+
+
+# -- founding ---------------------------------------------------------------------------------------------------------------------------
+
+
+def obstacle_of(node, **settings):
+    node.leads = False
+    node.start(entries=0, **settings)
+    assert node.store.requests == []
+    assert node.archiver.founding_obstacle() == f"this node reads {URL} before it founds a cluster"
+    node.run(TICK)
+    return node.archiver.founding_obstacle()
+
+
+def test_an_empty_archive_allows_a_founding_for_a_while(node):
+    assert obstacle_of(node) == ""
+    node.run(4 * FRESH)
+    assert node.store.pauses("folders") == [2 + TICK] * 2
+    assert node.archiver.founding_obstacle().startswith("this node reads")
+
+
+def test_an_unreadable_archive_allows_no_founding(node):
+    node.store.failing = ""
+    assert obstacle_of(node) == "this node founds no cluster until it can read its archive: the bucket is down"
+
+
+@pytest.mark.parametrize("replicas", [1, 3])
+def test_an_archive_with_data_names_the_command_that_restores_it(node, replicas):
+    names = sorted(new_name(origin) for origin in ("0000000a", "0000000b", "0000000c"))
+    node.store.update({f"{name}/log": b"" for name in names})
+    obstacle = obstacle_of(node, bootstrap_expect=replicas)
+    assert f"`coterie restore {URL} " in obstacle and " --id n1 --raft-addr " in obstacle
+    assert obstacle.endswith(f"`coterie archive delete {URL} {names[2]}`")
+    assert ("on only one replica" in obstacle) == (replicas > 1)
+
+
+# -- replicas with another setting ------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("own", "of_leader", "leader", "cause"),
+    [
+        (URL, URL + "/", "n2", None),
+        (URL, "file:///other", "n2", "the leader n2 has another one"),
+        (URL, "", "n2", "the leader n2 has none"),
+        ("", URL, "n2", None),
+        (URL, "", "n1", None),
+        (URL, "", "", None),
+    ],
+)
+def test_a_replica_warns_if_its_leader_lacks_its_archive(own, of_leader, leader, cause):
+    members = [SimpleNamespace(id=name, meta=archive_meta(of_leader)) for name in ("n1", "n2")]
+    observed = SimpleNamespace(me="n1", membership=SimpleNamespace(members=members), topology=SimpleNamespace(leader_id=leader))
+    assert [cause in each for each in mismatch_warnings(own, observed)] == ([] if cause is None else [True])
