@@ -91,6 +91,27 @@ def test_an_error_may_skip_a_step_that_the_method_has_prepared(story):
         story.place()
 
 
+@pytest.mark.parametrize("forgets_undo", [False, True])
+def test_a_failed_step_excuses_only_the_steps_that_were_created_before_it_began(story, forgets_undo):
+    async def version(order):
+        charge, mail = (order.node.step(name, story.services.acall, name) for name in ("charge", "mail"))
+        created.callback(mail.close)
+        try:
+            await charge
+        except Declined:
+            if forgets_undo:
+                order.node.step("refund", int)
+            raise
+        await mail
+
+    story.services.declines.add("charge")
+    story.start(version)
+    expected = pytest.raises(InvalidRequest, match=r"its step\('refund'") if forgets_undo else pytest.raises(Declined)
+    with contextlib.ExitStack() as created, expected:
+        story.place()
+    assert story.tries["mail"] == 0
+
+
 def test_a_cancelled_task_need_not_await_the_step_that_it_has_got(story):
     async def version(order):
         async def limited(step):

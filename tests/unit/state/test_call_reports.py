@@ -45,6 +45,18 @@ def test_timers_of_format_10_are_counted_while_they_change(rows):
     assert facts_of(carts.state)[0].missing == {"bill": 4}
 
 
+def test_only_the_holder_of_a_lock_lists_methods_and_a_report_without_a_list_keeps_them():
+    carts = Replica()
+    carts.join("w")
+    carts.store("ada", b"1", calling("bill"))
+    token = carts.state.locks.holder(KEYS + "w").token
+    list_methods(carts, "w", "charge")
+    carts.do(ReportCalls("cart", KEYS + "w", token, {}))
+    carts.do(ReportCalls("cart", KEYS + "w", token - 1, {}, ["bill"]))
+    (facts,) = facts_of(carts.state)
+    assert (facts.missing, facts.calls) == ({"bill": 1}, {"charge": Tally.empty()})
+
+
 def test_methods_beyond_the_limit_share_a_label():
     carts = Replica("snapshot")
     carts.do(ReportCalls("cart", "lock", 1, {f"m{number}": Tally([1, 0, 0, 0], [1] + [0] * 9) for number in range(MAX_COUNTED + 7)}))
