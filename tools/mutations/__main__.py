@@ -66,7 +66,12 @@ class Trial:
         listed.write_text(json.dumps([name for name, _ in tests]))
         files = dict.fromkeys(name.partition("::")[0] for name, _ in tests)
         limit = HANG + max(seconds for _, seconds in tests) * 3
-        code = pytest(self._tree, "-x", "--tb=no", f"--timeout={limit}", f"--only-listed={listed}", *files)
+        # This method ends the process. The default one only raises an error, after which the test's clean-up may hang as well.
+        timeouts = f"--timeout={limit}", "--timeout-method=thread"
+        try:
+            code = pytest(self._tree, "-x", "--tb=no", *timeouts, f"--only-listed={listed}", *files, timeout=10 * limit)
+        except subprocess.TimeoutExpired:  # A test has left a thread that keeps the process from ending.
+            return True
         if code > ExitCode.INTERRUPTED:
             sys.exit(f"pytest has ended with the code {code}; run it on {', '.join(files)} to see why")
         return code != 0
