@@ -491,3 +491,28 @@ def test_advance_returns_after_a_call_has_stopped_one_wait_and_awaits_an_earlier
     assert (names(async_story.waiting_for()), async_story.ended) == (["nap"], 0)
     helper.advance("1d")
     assert async_story.ended == 1
+
+
+def test_a_name_is_free_as_soon_as_the_method_has_cancelled_the_task_that_waits_under_it(async_story):
+    async def offer(order):
+        first = asyncio.create_task(order.wait_for("approval", timeout="1h"))
+        await order.sleep("nap", "1m")
+        first.cancel()
+        if await order.wait_for("approval", timeout="1d"):
+            await order.step("ship")
+
+    helper = async_story.start(offer)
+    async_story.place()
+    helper.advance("2h")
+    async_story.signal("approval", True)
+    assert (async_story.done, async_story.ended) == (["ship"], 1)
+
+
+def test_a_duration_that_has_already_passed_ends_a_sleep_at_once(story):
+    async def late(order):
+        await order.sleep("nap", timedelta(seconds=-1))
+
+    story.start(late)
+    story.place()
+    story.resume()
+    assert story.ended == 1

@@ -87,6 +87,7 @@ class Site:
 
     def ask(self, turn, key):
         asked = Asked(Ask(b"", "", 0, b"", "cart", Mail(b"1", {KEY_HEADER: key, CLASS_HEADER: "pay()"})))
+        asked.blocks = False  # A coroutine stays in its process while its callee fails.
         turn.ask(asked, has_message=True)
         self.run()
         return asked
@@ -94,6 +95,12 @@ class Site:
     @property
     def offer(self):
         return self.carts.keys.grants.workers[LOCK]
+
+
+@pytest.fixture(autouse=True)
+def few_waiting_calls(monkeypatch):
+    monkeypatch.setattr(key_worker, "MIN_ASKING", 0)
+    monkeypatch.setattr(key_worker, "ASKING_PER_CALL", 2)
 
 
 @pytest.fixture
@@ -192,17 +199,26 @@ def test_a_waiting_call_frees_its_slot_and_resumes_after_a_while_even_without_on
     # The test stores the reply itself, so that the callee keeps the only slot.
     site.carts.handle("bob", replies={callee.current.seq: Output("reply", "", b"1")})
     site.run(RESUME_AFTER - 1)
-    assert not asked.reply.done
+    assert (asked.reply.done, site.worker.is_crowded) == (False, True)
     site.run(2)
     assert asked.reply.get(timeout=0).data == b"1"
 
 
+def test_a_call_whose_callee_is_stuck_leaves_the_room_for_waiting_calls_to_others(site):
+    stuck = site.begin("bob")
+    stuck.failed(OSError("down"))
+    site.worker.done(stuck)
+    site.run()
+    site.ask(site.begin("ada"), "bob")
+    site.run(0.3)  # The first read of stuck callees comes before the ask is stored.
+    assert (list(site.worker.turns), site.worker.is_running, site.worker.is_crowded) == (["ada"], False, False)
+
+
 @pytest.mark.parametrize(("most_methods", "methods"), [(1, ("buy()",)), (0, ())])
 def test_a_worker_at_its_limit_of_waiting_calls_names_their_methods(monkeypatch, most_methods, methods):
-    monkeypatch.setattr(key_worker, "MIN_ASKING", 2)
-    monkeypatch.setattr(key_worker, "ASKING_PER_CALL", 0)
+    monkeypatch.setattr(key_worker, "ASKING_PER_CALL", 1)
     monkeypatch.setattr(key_worker, "MAX_METHODS", most_methods)
-    site = Site()
+    site = Site(concurrency=2)
     site.node.do(RegisterActor("bank"))
     seen = []
     for key in ("ada", "bob"):
@@ -210,8 +226,8 @@ def test_a_worker_at_its_limit_of_waiting_calls_names_their_methods(monkeypatch,
         turn = site.begin(key)
         turn.ask(Asked(Ask(b"", "", 0, b"", "bank", Mail(b"1"))), has_message=True)
         site.run()
-    assert seen == [(False, False, 1), (True, False, 2)]
-    assert (site.offer.only_awaited, site.offer.waiting_methods, site.offer.held_up_limit, site.offer.slots) == (True, methods, 0, 3)
+    assert seen == [(False, False, 2), (True, False, 3)]
+    assert (site.offer.only_awaited, site.offer.waiting_methods, site.offer.held_up_limit, site.offer.slots) == (True, methods, 0, 4)
     assert [site.worker.has_room_for(turn.current._replace(headers={CLASS_HEADER: each})) for each in ("buy()", "pay()")] == [False, True]
 
 
