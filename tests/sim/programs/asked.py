@@ -34,12 +34,17 @@ def _parts_of(error: BaseException | None) -> list[BaseException | None]:
     return [part for each in error.exceptions for part in _parts_of(each)] if isinstance(error, BaseExceptionGroup) else [error]
 
 
-def _needs_letter(attempt: Attempt) -> bool:
-    """Return whether the method has passed on a wait's error after a success, and no wait has followed that error."""
+def _right_endings(attempt: Attempt) -> tuple[str, ...]:
+    """Demand a letter if the method has passed on a wait's error beside other work, and no wait has followed."""
     work = [span for span in attempt.waits if span.kind in ("step", "ask")]
     passed_on = [span for span in work if span.outcome in _SURPRISES and span.error in _parts_of(attempt.error)]
     is_last = any(all(later.began < span.ended for later in work) for span in passed_on)
-    return is_last and any(span.ended and span.error is None for span in work)
+    others = [span for span in work if span not in passed_on and span.outcome != "Refused"]
+    if not (is_last and others):
+        return ("done",)
+    # An open wait may not have begun, or its refusal may arrive in time. Both endings are then right.
+    is_certain = any((span.ended and span.error is None) or (span.has_worked and "refuses" not in span.service) for span in others)
+    return ("letter",) if is_certain else ("done", "letter")
 
 
 class AskedWorld(World):
@@ -60,7 +65,7 @@ class AskedWorld(World):
 
     def violations(self) -> Iterator[str]:
         answering = next((each for each in self.attempts if each.ending in ("done", "letter")), None)
-        if answering is not None and _needs_letter(answering) != (answering.ending == "letter"):
+        if answering is not None and answering.ending not in _right_endings(answering):
             yield f"wrong letter: the ask ends {'with' if answering.ending == 'letter' else 'without'} one"
         if self._has_bulk_requeue_run:
             yield "wrong requeue: it runs the letter of an ask without naming it"

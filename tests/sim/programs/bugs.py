@@ -39,6 +39,6 @@ BUGS: Final = {
     "a cancel never lands": Bug(Waits, "cancel", lambda _: None, "wrong cancel", ('step("a", "works")', "finally")),
     "a call leaves for good after an outcome": Bug(Waits, "_unused_outcomes", lambda _: [], "overslept", (_RACES, _WINS_IN_PROCESS)),
     "an ended task looks idle": Bug(CallBranches, "_is_handing_over", lambda *_: False, "overslept", (_RACES, "sleep(45)")),
-    "an ask leaves no letter": Bug(Waits, "was_surprised_by", lambda *_: False, "wrong letter", (_FAILS_AFTER_WORK,)),
+    "an ask leaves no letter": Bug(Waits, "_was_surprised_by", lambda *_: False, "wrong letter", (_FAILS_AFTER_WORK,)),
     "a bulk requeue runs an ask": Bug(requeues, "_why_alone", lambda *_: "", "wrong requeue", (_FAILS_AFTER_WORK,)),
 }

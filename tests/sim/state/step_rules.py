@@ -91,6 +91,7 @@ class Attempt:
     turn: Turn
     stored: Message
     token: str  # This input of all its steps changes once in a run.
+    asked: set[Payment] = field(default_factory=set)
     paid: set[Payment] = field(default_factory=set)
     errors: dict[Payment, Exception] = field(default_factory=dict)
     has_ended: bool = False
@@ -193,7 +194,7 @@ class StepTruth(Truth):
         return [each.id for _, each in letters if (name, each.key, each.topic, each.headers[PREFIX + "seq"]) in self._asks_with_letters]
 
     def _check_letters_of_asks(self, place: Place, commit: Checkpoint | KeyCommit) -> None:
-        """Check that an ask leaves a letter exactly if it passes on the error of a payment after another one has succeeded."""
+        """Check that an ask leaves a letter exactly if it passes on the error of a payment beside one that may have an effect."""
         kernel = self._kernel
         turn = commit.token if isinstance(commit, Checkpoint) else commit.grant
         topic = MAILBOX + place[0]
@@ -205,11 +206,11 @@ class StepTruth(Truth):
                 kernel.require(not has_letter, f"letter: an ask to {place} leaves one with {reply}")
                 continue
             message = attempt.message
-            # A callee may have succeeded while its reply is on the way. Both endings are then right.
-            has_paid = bool(attempt.paid) or any(each.effect and each.payee is None for each in message.children)
-            may_have_paid = has_paid or any(each.effect for each in message.children)
+            # An open payment may not have begun, or its refusal may arrive in time. Both endings are then right.
+            others = attempt.asked - attempt.errors.keys()
+            has_paid = any((each.effect and not each.has_letter) or (each.payee is None and each.key) for each in others)
             kernel.require(has_letter or not has_paid, f"letter: {message} has paid, and ends without one")
-            kernel.require(may_have_paid or not has_letter, f"letter: {message} leaves one, but has paid nothing")
+            kernel.require(bool(others) or not has_letter, f"letter: {message} leaves one, but has paid nothing")
             if has_letter:
                 kernel.seen["letters of callees" if message.parent else "letters of outside asks"] += 1
                 message.has_letter = True
@@ -302,6 +303,7 @@ class StepTruth(Truth):
     def begin_payment(self, attempt: Attempt, payment: Payment) -> None:
         self._kernel.note("app", "pays", (attempt.number, payment))
         attempt.message.has_begun = True
+        attempt.asked.add(payment)
         if self._kernel.now > attempt.replaced_at + LONG_LOST:
             attempt.late.add(payment)
         self._kernel.seen["outcomes given again"] += payment.effect is not None

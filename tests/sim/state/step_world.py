@@ -12,7 +12,7 @@ Two of three seeds have `strict=False`. Two versions of the classes differ in ke
 
 `step_rules` checks that no stored effect repeats, each payment is booked, and no outcome outlives its message. A step that has not failed
 may run again only after a lost turn. The letter of a replaced timer may run only if it had begun. An ask must leave a letter exactly if it
-passes on an error after a payment, and no bulk requeue may run that letter. `step_bugs.py` has the deliberate bugs.
+passes on an error beside a payment, and no bulk requeue may run that letter. `step_bugs.py` has the deliberate bugs.
 
 Timeouts, periodic timers and `--afresh` are not covered. `make sim` runs this world for every seventh seed.
 """
