@@ -8,7 +8,7 @@ from django.test import TestCase, TransactionTestCase
 
 from coterie import AsyncActorAddress, AsyncClusterActor, ClusterActor, HandlerFailed, Indeterminate, InvalidRequest
 from coterie.django import cluster
-from coterie.sdk.calls import actor_call
+from coterie.sdk import actor_call
 from coterie.testing import LocalActor
 
 from .commits import Failure, fail, rolled_back
