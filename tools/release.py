@@ -114,7 +114,7 @@ def features(*names: str) -> str:
 
 
 UPGRADES: Final = "tests/features/upgrades"
-PROGRAM_SETS: Final = "--set failures --set paths --set waiting"
+PROGRAM_SETS: Final = "--set failures --set paths --set waiting --set asks"
 ADOPTED: Final = "--set adopted --stride 5"
 UNDER_LOAD: Final = f"{UPGRADES}/test_upgrade.py"
 WAGTAIL: Final = "tests/features/django/test_wagtail.py"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from typing import TYPE_CHECKING, Final
 
-from coterie.actors.errors import InvalidRequest, describe
+from coterie.actors.errors import CallCancelled, InvalidRequest, describe
 from coterie.durable.call.branches import LEAD_PASSES, CallBranches
 from coterie.durable.encoding.failures import is_deliberate
 from coterie.durable.turns.wait_errors import CANCEL_LOSERS, describe_wait
@@ -65,7 +65,10 @@ async def _join(branches: CallBranches) -> None:
         for wait, tasks in branches.late_failures:
             # The task may have caught the error.
             errors = (each.exception() for each in tasks if each.done() and not each.cancelled())
-            if isinstance(error := next(filter(None, errors), None), Exception):
+            error = next(filter(None, errors), None)
+            if isinstance(error, CallCancelled):  # Each retry would meet the cancel again.
+                raise error
+            if isinstance(error, Exception):
                 text = f"{describe_wait(wait)} has failed after the method had returned: {describe(error)}; {CANCEL_LOSERS}"
                 raise InvalidRequest(text) from error
         if not await branches.wait_for_work():
