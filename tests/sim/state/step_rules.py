@@ -167,7 +167,10 @@ class StepTruth(Truth):
         before = [(grant, grant.commit) for grant in grants.values()]
         is_bulk_requeue = isinstance(command, ChangeLetters) and command.action == "requeue"
         spared = self._letters_of_asks(command.actor) if is_bulk_requeue else []
+        skipped = self._first_ask(command) if isinstance(command, SkipMessage) else None
         super()._apply(record, new)
+        if skipped is not None:
+            self._kernel.seen["skipped asks"] += self._first_ask(command) != skipped
         if spared:
             self._kernel.seen["bulk requeues beside letters of asks"] += 1
             self._kernel.require(spared == self._letters_of_asks(command.actor), f"bulk: {command} has run the letter of an ask")
@@ -188,6 +191,12 @@ class StepTruth(Truth):
         if self.commands % SNAPSHOT_EVERY == 0 and any((*actors.journals.all_tables(), *actors.open_letters.values())):
             self._kernel.seen["snapshots with journals or letters"] += 1
             self.state = SharedState.restored(self.state.snapshot())
+
+    def _first_ask(self, skip: SkipMessage) -> int | None:
+        """Return the `seq` of the first message in the skip's mailbox, if that is an ask."""
+        actors = self.state.actors
+        first = actors.first_mail(Party(skip.actor, skip.key)) if skip.actor in actors else None
+        return first.seq if first is not None and first.asks else None
 
     def _letters_of_asks(self, name: str) -> list[int]:
         letters = self.state.actors.open_letters[name].items()
@@ -321,8 +330,7 @@ class StepTruth(Truth):
     def got_error(self, attempt: Attempt, payment: Payment, error: Exception) -> None:
         self._kernel.note("app", "has error", (attempt.number, payment))
         attempt.errors[payment] = error
-        self._kernel.seen["skipped asks"] += SKIPPED in str(error)
-        if not any(cause in str(error) for cause in (REFUSAL, SKIPPED)):
+        if REFUSAL not in str(error):  # A skipped callee runs again, so no method may see the error of a skip.
             self.report(f"reply: {payment} gets {error!r}")
 
     def failed(self, payment: Payment) -> None:

@@ -21,8 +21,10 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from functools import partial
+from unittest import mock
 
 from coterie.durable.definition import CallOptions, _state_codec
+from coterie.durable.turns import idling, wait_leaving
 from tests.sim.state.actor_rules import RULES
 from tests.sim.state.actor_world import CLUSTER_FAULTS, NODE_FAULTS, PROCESS_FAULTS
 from tests.sim.state.ask_world import AskWorld
@@ -37,6 +39,8 @@ from tests.sim.state.step_rules import Leg, Payment, StepTruth
 
 ASYNC = (AsyncPayer, NewAsyncPayer)
 BLOCKING = (BlockingPayer, NewBlockingPayer)
+LONG_BACKOFF = 600.0  # Such a pause outlasts the run, unless the operator ends it.
+SHORT_STAY = 1.0  # Beside that backoff, a coroutine leaves its process after so many seconds of pauses.
 
 
 class StepWorld(AskWorld):
@@ -63,15 +67,16 @@ class StepWorld(AskWorld):
         self.upgraded = 0.5
         self.token = "first"
         self._rolls_back = False
-        # The longer pause outlasts the run, unless the operator ends it.
-        self.options = CallOptions(backoff=random.choice((0.1, 600.0))) if seed % 3 == 0 else CallOptions(strict=False)
+        self.options = CallOptions(backoff=random.choice((0.1, LONG_BACKOFF))) if seed % 3 == 0 else CallOptions(strict=False)
         self.operator = Operator(self)
         self.truth: StepTruth = StepTruth(self)
         possible = (*NODE_FAULTS, *PROCESS_FAULTS, *(CLUSTER_FAULTS if nodes > 1 else ()))
         self.chaos.use(faults or ("kill", "deploy", *random.sample(possible, random.choice((1, 3, 6)))))
 
     def run(self) -> None:
-        with blocking():
+        # The operator can end only the pause of a call that has left. Each failure in a coroutine would otherwise cost a whole stay.
+        stay = SHORT_STAY if self.options.backoff == LONG_BACKOFF else idling.STAY
+        with blocking(), mock.patch.object(wait_leaving, "STAY", stay), mock.patch.object(idling, "STAY", stay):
             super().run()
 
     def _begin(self) -> None:
