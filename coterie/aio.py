@@ -229,8 +229,7 @@ class AsyncCluster(AsyncNaming, ClusterBase):
         if self._functions.receivers.registering:
             await self._registered()
         content, class_name = encode_value(data, topic, self._functions)
-        if (numbers := numbers_of_record(topic, data)).numbering:
-            await numbers.acheck(lambda: self.ref, timeout)
+        await numbers_of_record(topic, data).acheck(lambda: self.ref, timeout)
         return await self._ask(Publish(topic, content, acks, message_id, headers, timeout, class_name))
 
     async def broadcast(self, name: str, message: Any, *, timeout: Duration | None = None) -> None:

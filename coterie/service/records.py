@@ -71,15 +71,14 @@ def encode_many(message: PublishMany, functions: Functions) -> PublishMany:
 def numbers_of_record(topic: object, value: object) -> Numbers:
     """Return the numbers that a publisher must check before it sends a value."""
     cls: object = type(value)
-    if cls is bytes or (find := _numbering_finder(cls)) is None:
-        return UNNUMBERED
-    return Numbers("topic", topic, find(value)) if isinstance(topic, str) else UNNUMBERED
+    find = None if cls is bytes else _numbering_finder(cls)
+    return Numbers("topic", topic, "" if find is None else find(value)) if isinstance(topic, str) else UNNUMBERED
 
 
 def numbers_of_records(topic: object, values: Iterable[object]) -> Numbers:
     """Like `numbers_of_record`, for the values of a `PublishMany`."""
     listed = list(values)
-    return UNNUMBERED if set(map(type, listed)) <= {bytes} else numbers_of_record(topic, listed)
+    return numbers_of_record(topic, b"" if set(map(type, listed)) <= {bytes} else listed)
 
 
 @functools.lru_cache(maxsize=4096)

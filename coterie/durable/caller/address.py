@@ -467,10 +467,9 @@ class ActorAddress(_Address[M_contra, R_co, S_co, A_co]):
 class AsyncActorAddress(_Address[M_contra, R_co, S_co, A_co]):
     """An `ActorAddress` with coroutines. A cancelled call may still take effect."""
 
-    def _pending_check(self, content: object, timeout: Any) -> LightFuture[None] | None:
-        """Begin the check of the numbers, so that `_begin` needn't block the event loop."""
-        own = numbers.of_message(self.name, self._cls, content)
-        return own.pending(self._link, timeout or self._timeout) if own.numbering else None
+    async def _check_numbers(self, content: object, timeout: Any) -> None:
+        """Check the numbers now, so that `_begin` needn't block the event loop."""
+        await numbers.of_message(self.name, self._cls, content).acheck(self._link, timeout or self._timeout)
 
     @overload
     async def tell(
@@ -488,12 +487,11 @@ class AsyncActorAddress(_Address[M_contra, R_co, S_co, A_co]):
     async def tell(self, /, *args: Any, **kwargs: Any) -> None:
         """Send a message or call a method. See `ActorAddress.tell`."""
         content, options = read_call(args, kwargs, ("timeout", "message_id"))
-        if not self._on_commit and (check := self._pending_check(content, options.get("timeout"))) is not None:
-            await check
         # The tell begins in the thread that holds the coroutine's database connections, since only that thread sees their transaction.
         if self._on_commit:
             stored = await deferred.adefer(lambda: self._begin(content, False, **options), True)
         else:
+            await self._check_numbers(content, options.get("timeout"))
             stored = self._begin(content, False, **options)
         await stored
 
@@ -522,8 +520,7 @@ class AsyncActorAddress(_Address[M_contra, R_co, S_co, A_co]):
         """Send a message or call a method, and return the reply. See `ActorAddress.ask`."""
         content, options = read_call(args, kwargs, ("timeout", "message_id"))
         decode = reply_decoder(self.name, self._cls, content)
-        if (check := self._pending_check(content, options.get("timeout"))) is not None:
-            await check
+        await self._check_numbers(content, options.get("timeout"))
         return decode(await self._begin(content, True, **options))
 
     async def cancel(self, *, message_id: str | UUID | None = None) -> CancelOutcome:

@@ -14,7 +14,7 @@ from coterie.sdk.payloads import renames
 from coterie.sdk.payloads.exact import ExactCodec
 from coterie.sdk.payloads.exact.differences import Differences
 from coterie.sdk.payloads.exact.tags import lost_paths
-from coterie.sdk.payloads.numbering import NO_PATHS, numbering_at
+from coterie.sdk.payloads.numbering import BY_CLASS, NO_PATHS, numbering_at
 from coterie.sdk.payloads.reading import read_json
 from coterie.sdk.payloads.shapes import Shape, has_fields
 from coterie.sdk.payloads.unset import mark_unset
@@ -143,6 +143,10 @@ class Classes:
         if self._numbering is None:
             self._numbering = numbering_at(NO_PATHS, self.hint, subclasses=True)
         return self._numbering
+
+    def numbering_of_record(self, headers: dict[str, str] | None) -> str:
+        """Return the numbering of the type that takes a topic's record."""
+        return numbering_at(BY_CLASS, self._shape_for(label_in(headers)).hint)
 
     def lists(self, cls: type) -> bool:
         return any(member.shape.cls is cls for member in self._members)

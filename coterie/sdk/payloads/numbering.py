@@ -1,6 +1,6 @@
 """Finds the numbers that stand for names in a type's JSON, and compares them.
 
-JSON has a member of an enum as its value, and a field of a named tuple at its place. Text values say what they mean, so they are left out.
+JSON has a member of an enum as its value, and a field of a named tuple at its place. Words say what they mean, so they are left out.
 Each class counts under its own name, and under its path in the type. So a deploy may move the class or rename the field.
 """
 
@@ -92,13 +92,18 @@ def joined(first: str, second: str) -> str:
 def _numbers(cls: Any) -> dict[str, int]:
     if issubclass(cls, enum.Enum):
         # The loop skips aliases and combined flags, such as `LATEST` and `ALL`, which change when a member is appended.
-        members = [member for member in cls if isinstance(member.value, int) and not isinstance(member.value, bool)]
-        return {member.name: int(member.value) for member in members}
+        return {member.name: int(member.value) for member in cls if _is_number(member.value)}
     if issubclass(cls, tuple):
         return {name: place for place, name in enumerate(getattr(cls, "_fields", ()))}
     if is_struct(cls) and cls.__struct_config__.array_like:
         return {name: place for place, name in enumerate(cls.__struct_fields__)}
     return {}
+
+
+def _is_number(value: object) -> bool:
+    if isinstance(value, str):  # In a `class Status(str, Enum)`, `auto()` gives "1", "2" and so on.
+        return value.isdecimal()
+    return isinstance(value, int) and not isinstance(value, bool)
 
 
 def _classes(shape: Shape, path: str, seen: set[Shape], subclasses: bool) -> Iterator[tuple[str, type]]:

@@ -7,6 +7,8 @@ It remembers no refusal, so an operator's acceptance needs no restart. `number_r
 from __future__ import annotations
 
 import contextlib
+import sys
+import time
 import weakref
 from collections.abc import Callable
 from functools import partial
@@ -24,6 +26,8 @@ from coterie.sdk.link import Link, first_call, innermost
 from coterie.transport.logs import Log
 
 if TYPE_CHECKING:
+    import asyncio
+
     from coterie.sdk.shared.number_records import Outcome
 
 PATIENCE: Final = 3.0  # Work that needs no quorum, or whose caller expects no wait, waits this many seconds for a first check.
@@ -40,7 +44,7 @@ class Numbers(NamedTuple):
 
     Attributes:
         kind, name: The owner, such as the actor "order".
-        numbering: From `payloads.numbering`. With "", no check does anything.
+        numbering: From `payloads.numbering`. With "", a check passes without the cluster.
     """
 
     kind: str
@@ -68,8 +72,21 @@ class Numbers(NamedTuple):
             verdict.get()
 
     async def acheck(self, connect: Connect, timeout: Duration | None = None) -> None:
-        if (verdict := self.pending(connect, timeout)) is not None:
-            await verdict
+        """Like `check`. Later sends to the owner wait too, so none overtakes this one."""
+        verdict = self.pending(connect, timeout)
+        if (line := self._line(verdict is not None)) is not None:
+            async with line:
+                if verdict is not None:
+                    await verdict
+
+    def _line(self, must_wait: bool) -> asyncio.Lock | None:
+        """Return the lock at which this event loop's sends to the owner queue, if any."""
+        if not (must_wait or _lines):
+            return None
+        asyncio = sys.modules["asyncio"]
+        # Tasks with one key keep their order even if their functions differ.
+        key = asyncio.get_running_loop(), self.kind, "" if self.kind == "task" else str(self.name)
+        return _lines.setdefault(key, asyncio.Lock()) if must_wait else _lines.get(key)
 
     def check_briefly(self, connect: Connect, is_sender: bool = False) -> None:
         """Like `check`, but let the node's own copy decide if the cluster doesn't answer.
@@ -83,13 +100,14 @@ class Numbers(NamedTuple):
             brief.end()
 
     async def acheck_briefly(self, connect: Connect, is_sender: bool = False) -> None:
-        if (brief := self._brief(connect, is_sender)) is not None:
-            with IMPORTING:  # The import is local, so that a service without coroutines never loads asyncio.
-                from coterie.actors.runtime.timeouts import time_limit
-            with contextlib.suppress(TimeoutError):
-                async with time_limit(brief.patience):
-                    await gather([brief.verdict])
-            brief.end()
+        brief = self._brief(connect, is_sender)
+        line = self._line(brief is not None) if is_sender else None
+        if brief is None and line is None:
+            return
+        began = time.monotonic()
+        async with line or contextlib.nullcontext():
+            if brief is not None:
+                await brief.wait(began)
 
     def _brief(self, connect: Connect, is_sender: bool) -> _BriefWait | None:
         if not self.numbering:
@@ -110,6 +128,14 @@ class _BriefWait(NamedTuple):
     numbers: Numbers
     verdict: LightFuture[None]
     patience: float
+
+    async def wait(self, began: float) -> None:
+        with IMPORTING:  # The import is local, so that a service without coroutines never loads asyncio.
+            from coterie.actors.runtime.timeouts import time_limit
+        with contextlib.suppress(TimeoutError):
+            async with time_limit(max(0.0, began + self.patience - time.monotonic())):
+                await gather([self.verdict])
+        self.end()
 
     def end(self) -> None:
         """Raise the refusal of the cluster, or else that of the node's own copy."""
@@ -225,6 +251,8 @@ class _Ledger:
         return outcome is Outcome.DONE
 
 
+# A lock exists only while a coroutine waits for a check or behind one. It admits them in the order in which they came.
+_lines: Final[weakref.WeakValueDictionary[tuple[object, str, str], asyncio.Lock]] = weakref.WeakValueDictionary()
 _ledgers: Final[weakref.WeakKeyDictionary[object, _Ledger]] = weakref.WeakKeyDictionary()
 forks.reset_after_fork(_ledgers.clear)  # The threads of the checks have stayed in the parent.
 

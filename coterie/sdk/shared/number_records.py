@@ -34,7 +34,9 @@ T = TypeVar("T")
 
 # Before format 15, a server that is away holds a write back, although other work continues. So a write gets only this many seconds.
 WRITE_PATIENCE: Final = 0.75
-MAX_KEYS: Final = 10_000  # An application may have a topic for each customer, and their records must not fill the space of all maps.
+# An application may have a topic for each customer, and their records must not fill the space of all maps.
+MAX_KEYS: Final = 10_000
+MAX_BYTES: Final = 8 * 2**20
 
 _log: Final = Log("coterie.payloads")
 _repeats: Final = Repeats(FAILURES_EVERY)
@@ -143,8 +145,10 @@ class NumberRecord:
 
     def _write(self, put: PutKey, timeout: float | None) -> Outcome | None:
         """Store the record. Returns None if another process has changed it meanwhile."""
-        if not put.if_revision and self._read("maps", (), "local").get(MAP, 0) >= MAX_KEYS:
-            return self._give_up(f"the map {MAP} has {MAX_KEYS:,} keys, which is the limit; delete those that you no longer need")
+        if not put.if_revision and self._kind not in ("actor", "task"):
+            limit = min(MAX_KEYS, MAX_BYTES // len(put.value))  # The estimate is that the other records are as large as this one.
+            if self._read("maps", (), "local").get(MAP, 0) >= limit:
+                return self._give_up(f"the map {MAP} has reached its limit of {limit:,} such keys; delete those that you no longer need")
         try:
             # With the first command, the node refuses the whole request until all members read format 15.
             both = request_encoded([codec.encode(BEGIN_FORMAT[FORMAT_15]()), codec.encode(put)], timeout)

@@ -31,7 +31,7 @@ from coterie.sdk.calls.signatures import body_runs, fingerprint, name_of, signat
 from coterie.sdk.holder import Flag, Item
 from coterie.sdk.link import Link
 from coterie.sdk.link.batching import Batcher, Combiner
-from coterie.sdk.shared.number_checks import UNNUMBERED, Numbers
+from coterie.sdk.shared.number_checks import Numbers
 from coterie.state import checks, work_origin
 from coterie.state.messages import random_id
 from coterie.state.ownership import Owned
@@ -178,7 +178,7 @@ class Task(Generic[P, R, T]):
     def _numbers(self, may_import: bool = False) -> Numbers:
         codec = self.codec()
         numbering = codec.numbering(may_import) if isinstance(codec, TaskCodec) else ""  # A hook has a codec of another kind.
-        return Numbers("task", self.name, numbering) if numbering else UNNUMBERED
+        return Numbers("task", self.name, numbering)
 
     def _pending_check(self, link: Link) -> LightFuture[None] | None:
         """Check the numbers before an attempt, without blocking. See `Numbers.pending`."""
@@ -295,12 +295,11 @@ class Task(Generic[P, R, T]):
             if (eager := self._eager()) is not None:
                 await eager.arun(self, command)
                 return self.get_result(command.id)
-            if (numbers := self._numbers()).numbering:
-                await numbers.acheck_briefly(self._node, is_sender=True)
+            numbers = self._numbers()
+            await numbers.acheck_briefly(self._node, is_sender=True)
             if (held := await adefer(lambda: self._deferred(command), self._on_commit)) is not None:
                 return held
-            if numbers.numbering:
-                await numbers.acheck(self._node)
+            await numbers.acheck(self._node)
             outcome = await self._batcher.apply(command, None)
             if outcome == duplicates.UNCHANGED:
                 await deferred.arun(self._reporting_duplicate(command))

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from coterie import AsyncCluster, AsyncClusterActor, Cluster, ClusterActor, InvalidRequest, NoQuorum, Publish, Rows
+from coterie import AsyncCluster, AsyncClusterActor, Cluster, ClusterActor, HandlerFailed, InvalidRequest, NoQuorum, Publish, Rows
 from coterie.testing import LocalCluster
 from tests.support.processes.commands import clusterctl
 from tests.support.waiting import TIMEOUT, eventually
@@ -225,22 +225,86 @@ def test_a_call_waits_for_code_that_reads_its_step_and_its_signal(tmp_path, capl
         assert address.ask(old.run, has_step) == "PAID SHIPPED"
 
 
-def test_an_actor_sends_nothing_with_other_numbers(cluster):
+class NotShipped(HandlerFailed):
+    pass
+
+
+@pytest.mark.parametrize("gives_up", [False, True])
+@pytest.mark.parametrize("send", ["tell", "ask", "signal", "publish"])
+def test_a_refused_send_fails_its_call_although_the_method_catches_it(cluster, send, gives_up):
     old, new = code(OLD), code(INSERTED)
     cluster.register(old.Order, name="callee", each="key")
     cluster.publish("relayed", old.paid)
 
     class Relay(ClusterActor[None]):
-        def send(self) -> None:
+        def run(self) -> None:
             callee = self.node.actor_named("callee", new.Order, key="7")
-            for use in (callee.tell, callee.ask):
-                with refused():
-                    use(new.Order.mark, new.Status.PAID)
             with refused():
-                self.node.tell(Publish("relayed", new.paid))
+                if send == "publish":
+                    self.node.tell(Publish("relayed", new.paid))
+                elif send == "signal":
+                    callee.signal("parcel", new.paid, message_id="1")
+                else:
+                    getattr(callee, send)(new.Order.mark, new.Status.PAID)
+            if gives_up:
+                raise NotShipped
 
-    cluster.register(Relay, name="relay")
-    cluster.actor_named("relay", Relay).ask(Relay.send)
+    cluster.register(Relay, name=f"relay-{send}-{gives_up}")
+    with pytest.raises(HandlerFailed, match="coterie numbers accept"):
+        cluster.actor_named(f"relay-{send}-{gives_up}", Relay).ask(Relay.run)
+
+
+def test_a_record_waits_for_an_actor_with_the_numbers_of_its_topic(cluster, caplog):
+    old, new = code(OLD), code(INSERTED)
+    got = queue.SimpleQueue()
+
+    class Courier(AsyncClusterActor[None]):
+        async def on_receive(self, message: new.Parcel) -> None:
+            got.put(message.status)
+
+    cluster.register(Courier, name="courier", topics="couriers.*", backoff=0.05)
+    cluster.publish("couriers.north", old.paid)
+    eventually(lambda: "numbers accept topic couriers.north" in caplog.text or not got.empty())
+    assert got.empty()
+    accept(cluster, caplog.text)
+    assert got.get(timeout=TIMEOUT) is new.Status.HELD
+
+
+def test_a_first_check_keeps_the_order_of_concurrent_sends(tmp_path):
+    old = code(OLD)
+    ran = queue.SimpleQueue()
+
+    def numbered(status: old.Status) -> None:
+        ran.put("first")
+
+    async def send():
+        async with one_node(tmp_path, AsyncCluster) as node:
+            published = await asyncio.gather(
+                node.publish("parcels", old.paid), node.publish_many("parcels", [1]), node.publish("parcels", 2)
+            )
+            await node.register(old.Order, name="order", each="key")
+            order = node.actor_named("order", old.Order, key="7")
+            _, shown = await asyncio.gather(order.tell(old.Order.mark, old.Status.PAID), order.ask(old.Order.show))
+            first = node.task(name="first")(numbered).using(key="7")
+            second = node.task(name="second")(lambda: ran.put("second")).using(key="7")
+            await asyncio.gather(first.aenqueue(old.Status.PAID), second.aenqueue())
+            return published[0].seq, shown, await asyncio.to_thread(ran.get, timeout=TIMEOUT)
+
+    assert asyncio.run(send()) == (1, "PAID", "first")
+
+
+def test_the_records_of_many_topics_leave_room_for_maps_and_actors(tmp_path):
+    currency = Enum("Currency", [f"C{number:0200}" for number in range(2000)])
+    with one_node(tmp_path) as node:
+        for customer in range(14):
+            node.publish(f"customer.{customer}", currency(1))
+        assert 0 < sum(len(record) for _, record in node.map(RECORDS, bytes).items()) <= 8 * 2**20
+
+        class Wallet(ClusterActor[None]):
+            def pay(self, given: currency) -> None: ...
+
+        node.register(Wallet, name="wallet")
+        assert node.map(RECORDS).get("actor wallet")
 
 
 def test_a_restart_keeps_the_record_and_coroutines_are_refused(tmp_path):

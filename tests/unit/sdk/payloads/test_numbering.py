@@ -59,6 +59,7 @@ RENUMBERED = {
     "removed member": (status("NEW HELD PAID"), status("NEW PAID")),
     "flag": (status("NEW PAID", base=Flag), status("NEW HELD PAID", base=Flag)),
     "int enum": (status("NEW PAID", base=IntEnum), status("PAID NEW", base=IntEnum)),
+    "digits from auto()": (Enum("Status", "NEW PAID", type=str), Enum("Status", "NEW HELD PAID", type=str)),
     "named tuple": (place("lat lon"), place("lon lat")),
     "struct": (point("x y"), point("z x y")),
     "moved class": (order(status("NEW PAID")), order(status("PAID NEW", "Stage", "billing"))),
