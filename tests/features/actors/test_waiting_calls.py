@@ -257,7 +257,7 @@ def test_a_race_between_two_attempts_goes_to_the_earlier_outcome(aworld):
     assert reply.get() == "['right']"
 
 
-@pytest.mark.parametrize("worker", ["a task", "the method", "after a failed gather", "beside a callback", "before a gather", "in a group"])
+@pytest.mark.parametrize("worker", ["a task", "the method", "after a failed wait", "beside a callback", "before a gather", "in a group"])
 def test_a_coroutine_stays_while_a_branch_works_outside_its_waits(aworld, worker):
     async def work(call):
         await asyncio.sleep(0.5)
@@ -280,8 +280,9 @@ def test_a_coroutine_stays_while_a_branch_works_outside_its_waits(aworld, worker
         if worker == "beside a callback":
             waiting.add_done_callback(set().discard)
             waiting.add_done_callback(asyncio.current_task().cancel)
-        with contextlib.suppress(LookupError):
-            await asyncio.gather(waiting, fail()) if worker == "after a failed gather" else None
+        if worker == "after a failed wait":  # Unlike a failed gather, this leaves the other task alive.
+            done, _ = await asyncio.wait([waiting, asyncio.create_task(fail())], return_when=asyncio.FIRST_EXCEPTION)
+            assert isinstance(done.pop().exception(), LookupError)
         later = asyncio.gather(waiting) if worker == "before a gather" else waiting
         await work(call)
         waiting.remove_done_callback(asyncio.current_task().cancel)
