@@ -17,7 +17,7 @@ from typing import Any, Final, Protocol
 from coterie.durable.call.loop_timeouts import UNDER_TIMEOUT, LoopTimeouts
 from coterie.durable.call.orphans import Orphans
 from coterie.durable.call.overtaking import Overtaking
-from coterie.durable.call.task_links import awaiting, chain_of
+from coterie.durable.call.task_links import awaiting, chain_of, is_in_failed_block
 from coterie.durable.turns.asks import Beginning, BranchWork, GatherFailed, Inspected, NodeWaitStart, OrphansCancelled, WaitEvent
 from coterie.sdk.actor_call import CURRENT_CALL
 from coterie.sdk.calls.coroutines import TaskFactory
@@ -51,7 +51,8 @@ class CallBranches:
         self._call = weakref.ref(call)  # The call refers to this object, and both are freed without the garbage collector.
         self._loop = asyncio.get_running_loop()
         self._main = call.main_task
-        self._tasks: weakref.WeakKeyDictionary[asyncio.Task[Any], None] = weakref.WeakKeyDictionary()  # The further tasks, oldest first.
+        # The further tasks, oldest first. Each has the number of cancellations that its creator had at that time.
+        self._tasks: weakref.WeakKeyDictionary[asyncio.Task[Any], int] = weakref.WeakKeyDictionary()
         self._added = 0  # The number of further tasks that the call has had.
         # The end of a task reaches those that await it through callbacks, which no inspection can see. The loop has had the passes
         # for that since so many tasks have ended.
@@ -73,7 +74,8 @@ class CallBranches:
     def add(self, task: asyncio.Task[Any]) -> None:
         if task not in self._tasks:
             self._added += 1
-            self._tasks[task] = None
+            creator = asyncio.current_task(task.get_loop())
+            self._tasks[task] = 0 if creator is None else creator.cancelling()
             task.add_done_callback(self._note_end, context=Context())
 
     def _note_end(self, task: asyncio.Task[Any]) -> None:
@@ -92,10 +94,9 @@ class CallBranches:
             self._fresh_errors += 1
             self._after_passes(LEAD_PASSES // 2, age)  # The next outcome, which may decide a race, takes all those passes.
 
-    @property
-    def has_fresh_error(self) -> bool:
-        """Whether an error causes the present cancellations, as in a task group."""
-        return self._fresh_errors > 0
+    def is_cancelled_by_error(self, task: asyncio.Task[Any]) -> bool:
+        """Return whether an error causes a task's cancellation, as in a task group."""
+        return self._fresh_errors > 0 or any(is_in_failed_block(each, self._tasks.get(each, 0)) for each in chain_of(task))
 
     @property
     def has_tasks(self) -> bool:

@@ -71,6 +71,18 @@ def failed_gather_of(future: asyncio.Future[Any]) -> asyncio.Future[Any] | None:
     return None
 
 
+def is_in_failed_block(task: asyncio.Task[Any], earlier_cancels: int) -> bool:
+    """Return whether a task belongs to a task group whose own block has raised an error.
+
+    Args:
+        earlier_cancels: The `cancelling()` of its creator when the task was created. Before Python 3.13, a failed group leaves one.
+    """
+    owners = (getattr(callback, "__self__", None) for callback in _callbacks_of(task))
+    groups: list[Any] = [each for each in owners if isinstance(each, asyncio.TaskGroup)]
+    # A group also aborts after the error of one of its tasks, and if its parent is cancelled, as by a timeout.
+    return any(each._aborting and not each._errors and each._parent_task.cancelling() <= earlier_cancels for each in groups)
+
+
 def _referred_to_by(callback: object) -> Iterator[Any]:
     """Yield what a callback of asyncio refers to. Other callbacks explain nothing."""
     if not str(getattr(getattr(callback, "func", callback), "__module__", "")).startswith("asyncio."):

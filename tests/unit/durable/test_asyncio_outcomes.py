@@ -348,8 +348,9 @@ def test_awaiting_a_cancelled_task_of_a_failed_gather_names_the_remedy(story):
         story.place()
 
 
-@pytest.mark.parametrize("cause", ["error", "error after a step", "race", "timeout"])
-def test_only_an_error_lets_the_next_step_wait_for_the_thread_of_a_cancelled_one(story, cause):
+@pytest.mark.parametrize("follows_failed_group", [False, True])
+@pytest.mark.parametrize("cause", ["error", "error after a step", "error of the block", "error and cancel", "race", "timeout"])
+def test_only_an_error_lets_the_next_step_wait_for_the_thread_of_a_cancelled_one(story, cause, follows_failed_group):
     is_running = threading.Event()
     may_end = threading.Event()
     has_ended = threading.Event()
@@ -368,6 +369,10 @@ def test_only_an_error_lets_the_next_step_wait_for_the_thread_of_a_cancelled_one
                 if cause == "error after a step":
                     await order.node.step("log", int)
 
+        if follows_failed_group:  # Before Python 3.13, such a group leaves a cancellation counted in its task.
+            with contextlib.suppress(ExceptionGroup):
+                async with asyncio.TaskGroup() as group:
+                    group.create_task(order.step("gift"))
         with contextlib.suppress(ExceptionGroup, TimeoutError):
             async with asyncio.timeout(None) as limit, asyncio.TaskGroup() as group:
                 payment = group.create_task(order.node.step("charge", charge))
@@ -376,6 +381,12 @@ def test_only_an_error_lets_the_next_step_wait_for_the_thread_of_a_cancelled_one
                     payment.cancel()
                 elif cause == "timeout":
                     limit.reschedule(0)
+                elif cause == "error of the block":
+                    raise Declined
+                elif cause == "error and cancel":
+                    with contextlib.suppress(Declined):
+                        await ship()
+                    payment.cancel()
                 else:
                     group.create_task(ship())
         if cause.startswith("error"):
@@ -384,7 +395,7 @@ def test_only_an_error_lets_the_next_step_wait_for_the_thread_of_a_cancelled_one
         may_end.set()
         await asyncio.to_thread(has_ended.wait, 30)
 
-    story.services.declines.add("ship")
+    story.services.declines.update(["gift", "ship"])
     story.start(version)
     story.place()
     assert story.done == (["charge", "refund"] if cause.startswith("error") else ["refund", "charge"])
