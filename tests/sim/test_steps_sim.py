@@ -25,17 +25,23 @@ from tests.support.campaigns import share_of
 
 SEEDS_FOR_A_BUG = range(1, 200)
 LIKELY_SEEDS = {  # These seeds only shorten the search.
-    "stop_cuts_a_step_off": 5,
-    "callee_runs_again_as_a_new_message": 4,
-    "replaced_timer_drops_its_call": 2,
-    "generated_default_is_not_stored": 9,
-    "uuid_depends_on_the_turn": 2,
-    "failed_callee_keeps_its_journal": 4,
-    "letter_outlives_its_timer": 2,
-    "letter_of_any_timer_is_outdated": 4,
-    "refunded_ask_runs_again": 37,
+    "step_ignores_its_result": 5,
+    "stop_cuts_a_step_off": 2,
     "thread_ignores_its_journal": 9,
-    "half_done_message_uses_up_its_attempts": 5,
+    "callee_runs_again_as_a_new_message": 7,
+    "repeat_asks_anew": 2,
+    "letter_loses_its_outcomes": 3,
+    "error_outlasts_the_requeue": 4,
+    "refunded_ask_runs_again": 4,
+    "replaced_timer_drops_its_call": 13,
+    "deploy_changes_an_ask": 4,
+    "generated_default_is_not_stored": 15,
+    "uuid_depends_on_the_turn": 13,
+    "record_keeps_its_journal": 2,
+    "failed_callee_keeps_its_journal": 4,
+    "copy_is_requeued_again": 6,
+    "retry_begins_no_round": 3,
+    "half_done_message_uses_up_its_attempts": 17,
 }
 IN_EVERY_RUN = ("repeat_asks_anew", "replaced_timer_drops_its_call", "failed_callee_keeps_its_journal")
 BUGS = [pytest.param(bug, id=bug.__name__, marks=() if bug.__name__ in IN_EVERY_RUN else pytest.mark.ci) for bug in BROKEN]
