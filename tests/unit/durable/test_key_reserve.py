@@ -9,6 +9,7 @@ import pytest
 from coterie.actors.messages import Applied
 from coterie.actors.runtime import LightFuture
 from coterie.durable.turns.key_worker import KeyWorker, Terms
+from coterie.durable.turns.reserve import SAMPLES, SMALL_COMMAND, Reserve
 from coterie.durable.turns.surroundings import Surroundings
 from coterie.sdk.holder import HolderPorts
 from coterie.state.codec import decode, encode_result
@@ -148,3 +149,13 @@ def test_asks_alternate_with_the_other_keys_that_a_worker_has_taken():
     places = [site.begun.index(number) for number in site.asks]
     assert waiting and site.begun[places[0] + 1] < site.asks[0]
     assert places == list(range(places[0], places[0] + 8, 2))
+
+
+@pytest.mark.parametrize(("seconds", "size"), [(0.125, 8), (0.25, 4), (2, 1)])
+def test_the_reserve_grows_only_by_the_share_of_a_commit_that_does_not_depend_on_its_size(seconds, size):
+    reserve = Reserve(lambda: 0.0)
+    for _ in range(SAMPLES):
+        reserve.committed(0.125, 1)
+    reserve.committed(seconds, SMALL_COMMAND + 1)
+    reserve.turn_ended()
+    assert reserve.size() == size

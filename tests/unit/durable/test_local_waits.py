@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
 
 import pytest
 import time_machine
@@ -18,6 +19,8 @@ from coterie import (
     UndecodablePayload,
 )
 from coterie.durable.testing import pacer
+from coterie.sdk.actor_call import CURRENT_CALL
+from coterie.sdk.shared.keeper import taken_here
 from coterie.testing import LocalActor, LocalActors
 from tests.unit.durable.stories import ALL, ASYNC, result_of, stories
 
@@ -516,3 +519,20 @@ def test_a_duration_that_has_already_passed_ends_a_sleep_at_once(story):
     story.place()
     story.resume()
     assert story.ended == 1
+
+
+@pytest.mark.parametrize("is_released", [False, True])
+def test_no_wait_begins_under_a_lock_that_the_method_has_taken(story, is_released):
+    async def version(order):
+        lock = SimpleNamespace(name="till", over=is_released)  # The helpers have no locks, so this does what a request of one does.
+        before = taken_here.set((lock,))
+        CURRENT_CALL.get().note_lock(lock)
+        try:
+            await order.step("count")
+        finally:
+            taken_here.reset(before)
+
+    story.start(version)
+    with contextlib.nullcontext() if is_released else pytest.raises(InvalidRequest, match="the step 'count' under the lock 'till'"):
+        story.place()
+    assert story.done == ["count"] * is_released

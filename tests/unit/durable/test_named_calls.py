@@ -9,15 +9,17 @@ from coterie.durable.turns.asks import RETRY_PAUSE, Asked
 from coterie.durable.turns.batching import Effects
 from coterie.durable.turns.named_turn import HUNG, NamedTurn
 from coterie.durable.turns.surroundings import Surroundings
-from coterie.proto.record_batch import IDENTITY_HEADER
+from coterie.proto.record_batch import IDENTITY_HEADER, KEY_HEADER
 from coterie.sdk.holder import HolderPorts
 from coterie.state.commands import Acquire, BreakLock
+from coterie.state.durable.asks import Party
 from coterie.state.durable.commands import RegisterActor, SendMail
 from coterie.state.durable.messages import Ask, Identity, Mail, Message, Output, Page, TimerChange
 from coterie.state.durable.repairs import PauseActor, RetryActor
 from coterie.state.messages import DeliveryRules, FetchMessages, StateRead
 from coterie.state.positions import PREFIX
 from coterie.state.tables import pack
+from tests.support.cores.keys import Carts
 from tests.support.cores.state_cores import Driven, resolved
 
 LOCK = PREFIX + "till"
@@ -226,3 +228,42 @@ def test_the_history_names_the_timers_that_a_call_has_set_and_cancelled():
     till.turn.take()
     till.end_call(timers=[TimerChange("set", b"1", after=10**6), TimerChange("cancelled")])
     assert till.node.state.actors.histories["till"].records.first().timers == (("set", True), ("cancelled", False))
+
+
+def ask_cart(till, key, blocks=True, give_up_after=None):
+    asked = Asked(Ask(b"", "", 0, b"", "cart", Mail(b"1", {KEY_HEADER: key})))
+    asked.blocks = blocks
+    asked.give_up_after = give_up_after
+    asked.report = lambda event: None
+    till.turn.ask(asked, has_message=True)
+    return asked
+
+
+@pytest.fixture
+def carts(till):
+    """The callee of the call that "till" has just begun."""
+    carts = Carts(lambda: till.node.state, till.node.do)
+    carts.join("w")
+    till.send(Mail(b"1"))
+    till.turn.take()
+    return carts
+
+
+@pytest.mark.parametrize(("blocks", "lasted"), [(True, 0), (False, 3)], ids=["plain", "coroutine"])
+def test_the_path_says_when_each_event_came_and_how_long_a_coroutine_has_waited(till, carts, blocks, lasted):
+    till.run(0.5)
+    asked = ask_cart(till, "ada", blocks)
+    till.run(3)
+    carts.handle("ada", replies={till.node.state.actors.numbered: Output("reply", "", b"1")})
+    till.turn.message_waits.has_woken(asked)
+    ask_cart(till, "bob", blocks)
+    till.run()
+    events = till.node.state.actors.journals.page(Party("till", ""), "", 1, 0.0).path.events
+    assert [(round(each.seconds, 1), round(each.lasted, 1)) for each in events] == [(0.5, 0), (3.5, lasted), (3.5, 0)]
+
+
+def test_no_pause_outlasts_the_time_at_which_a_wait_gives_up(till, carts):
+    assert till.turn.longest_pause == till.turn.give_up_at == math.inf
+    ask_cart(till, "ada", give_up_after=10)
+    till.run(4)
+    assert till.turn.longest_pause == till.turn.give_up_at - till.node.time == pytest.approx(6)

@@ -82,6 +82,8 @@ def ended(condition, ago=0):
         ({"keys": KeyFacts(stuck=2), "oldest_mail": 0.0}, "running", "stuck_keys", "(2), whose message keeps failing"),
         ({"keys": KeyFacts(stuck=2, needs_retry=True)}, "running", "stuck_keys", "at least one waits for an operator"),
         ({"keys": KeyFacts(large=2)}, "running", "large", "has keys (2) whose state is over 80 %"),
+        ({"keys": KeyFacts(row_bytes=801, row_budget=1000)}, "running", "many_rows", "over 80 % of its budget of 1,000"),
+        ({"keys": KeyFacts(row_bytes=1000, row_budget=1000)}, "running", "rows_full", "refuses tells and new rows"),
         ({"keys": KeyFacts(is_full=True)}, "running", "full", "refuses senders"),
     ],
 )
@@ -104,6 +106,7 @@ def test_a_problem_has_one_warning_that_names_its_cause(fields, condition, probl
         ({"received": 1, "timeout": 31.0}, "running"),
         ({"oldest_mail": WALL - 300, "asks": ASKS._replace(since=WALL - 30), "patience": 1.0}, "running"),
         ({"keys": KeyFacts(waiting=1, are_all_away=True), "processes": 0}, "absent"),
+        ({"keys": KeyFacts(row_bytes=800, row_budget=1000)}, "running"),
         ({"keys": KeyFacts(at_limit=1)}, "running"),
     ],
 )
@@ -139,6 +142,7 @@ def test_the_time_of_a_sleep_is_no_delay_of_the_mailbox(party):
     monitor = ActorMonitor()
     calls.send(party)
     calls.pass_time(5)
+    calls.step(party, "work", b"done")
     assert rows_of(calls, monitor)[party.actor].oldest_wait == 5
     calls.sleep(party, "nap", 100_000)
     if party.key:

@@ -118,3 +118,8 @@ def test_work_that_began_before_an_outcome_arrived_precedes_that_outcome(call):
     call.get(PAY)
     assert call.adopt() == [("step", "pay"), ("step", "undo"), ("ended", "pay")]
     assert (call.path.events[2].label, call.path.events[2].lasted) == (paths.PACED, 3)
+
+
+def test_a_mark_alone_keeps_a_message_from_a_process_that_reads_no_journals(call):
+    call.fail(PAY, MarkKind.GAVE_UP)
+    assert call.actors.journals.needs_format_11(call.party, call.first(call.party))

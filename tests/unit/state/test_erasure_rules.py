@@ -12,6 +12,7 @@ from coterie.state.durable.erased_references import ERASED
 from coterie.state.durable.history import caller_in
 from coterie.state.durable.messages import ERROR_DETAILS, Output
 from coterie.state.durable.operations import AWAITS_OUTBOX
+from coterie.state.durable.receipts import owner_of
 from coterie.state.durable.repairs import ChangeLetters, EraseMentions, EraseTraces
 from tests.support.cores.journals import ADA, BOB, TILL, mail_for
 from tests.support.cores.reads import ReadCalls
@@ -142,6 +143,18 @@ def test_a_record_loses_the_steps_and_findings_that_name_the_key(calls, by_index
     assert [(each.name, each.key) for each in record.steps] == [("buy()", None), ("buy()", "bob"), ("(erased)", ""), ("mail bob", "")]
     assert (record.findings, record.has_values, records_of(calls, ADA)) == (("(erased)", "about bob"), False, [])
     assert records_of(calls, BOB)[0].has_values
+
+
+def test_the_earlier_attempts_of_a_key_go_with_its_traces(calls):
+    for party in (ADA, BOB):
+        calls.send(party)
+        calls.commit(party, runs=calls.run(party, "retried", error="boom"))
+    calls.carts.do(EraseTraces(*ADA, AWAITS_OUTBOX + 1))
+    assert [len(call.draft.attempts) for call in calls.open_calls().calls] == [0, 1]
+
+
+def test_the_digest_by_which_stored_replies_name_their_key_never_changes():
+    assert owner_of(*ADA) == "b0db641fdfd56963"
 
 
 def test_a_wrong_address_is_refused(calls):

@@ -134,6 +134,12 @@ def test_a_single_row_is_read_by_its_id(calls, number, ids):
     assert ids_in(row_queries.answer(calls.actors, RowQuery(*ADA, wanted))) == (ids, False)
 
 
+@pytest.mark.parametrize(("size", "ids"), [(row_queries.PAGE_BYTES // 2, [1, 2]), (row_queries.PAGE_BYTES // 2 - 1, [1, 2, 3])])
+def test_a_page_of_rows_ends_with_the_row_that_fills_it(calls, size, ids):
+    store_rows(calls, "ada", 4, b"1" * size)
+    assert ids_in(row_queries.answer(calls.actors, RowQuery(*ADA, RowRange("entries")))) == (ids, True)
+
+
 def test_the_mailbox_of_a_paused_actor_shows_no_message_but_says_that_more_wait(calls, monkeypatch):
     monkeypatch.setattr(mailbox, "PAGE_MESSAGES", 2)
     for number in range(3):
@@ -154,9 +160,9 @@ def test_a_skip_of_a_cancelled_timers_tick_asks_the_operator_to_try_again(calls)
 def test_an_actor_with_topics_skips_in_its_next_turn_and_only_once(calls):
     calls.send(TILL)
     calls.step(TILL, "pay", b"paid")
-    calls.commit(TILL, topics="orders")
-    assert calls.carts.do(SkipMessage("till")) == Stepped({"planned": 1}, progress=Progress(("pay",)))
+    calls.commit(TILL, topics="orders", positions={"orders": 2})
     calls.carts.do(PauseActor("till", True))
+    assert calls.carts.do(SkipMessage("till")) == Stepped({"planned": 1}, progress=Progress(("pay",)))
     assert isinstance(calls.carts.do(SkipMessage("till")), Refused)
 
 

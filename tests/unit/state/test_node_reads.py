@@ -1,5 +1,6 @@
 """A node holds the reads of processes until it has an answer, and looks after silent workers."""
 
+import logging
 import math
 from types import SimpleNamespace
 
@@ -8,6 +9,7 @@ import pytest
 from coterie.actors.errors import DiskFull
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
+from coterie.proto.record_batch import CLASS_HEADER, KEY_HEADER
 from coterie.state.commands import Acquire, Done
 from coterie.state.durable import keys, letter_log, news, node, upkeep
 from coterie.state.durable.commands import FireTimers, FireWaits, RecallKeys, RegisterActor, SendMail
@@ -105,6 +107,17 @@ def test_a_follower_gets_new_rows_in_pages(site, monkeypatch):
     second = site.node.ask(StateRead("news", pack(NewsQuery("cart", "ada", "entries", after=2)), 60, "local"))
     pages = [decode_news(each.get(timeout=0)) for each in (first, second)]
     assert [(list(dict(page.rows)), page.more) for page in pages] == [([1, 2], True), ([3], False)]
+
+
+def test_a_letter_is_logged_with_its_key_and_a_dropped_tell_only_once(site, caplog):
+    for label in ("buy()", "pay()", "pay()"):
+        site.send("ada")
+        site.handle("ada", outputs=[Output("tell", "till", b"1", {CLASS_HEADER: label}, ticket=b"same id", keep=60)])
+    assert caplog.text.count("a tell of the actor 'cart' was dropped") == 1
+    log = letter_log.LetterLog(SimpleNamespace(now=float, wall=float, log=logging.getLogger("test")))
+    for headers in ({KEY_HEADER: "ada", CLASS_HEADER: "buy()"}, {}):
+        log.add(LetterMade("cart", 1.0, headers))
+    assert "a dead letter for buy() of the key 'ada': " in caplog.text and "a dead letter for on_receive: " in caplog.text
 
 
 @pytest.mark.parametrize("count", [letter_log.MOST_LINES, letter_log.MOST_LINES + 2])

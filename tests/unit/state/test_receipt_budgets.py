@@ -11,6 +11,7 @@ from coterie.state.durable.commands import BEGIN_FORMAT, ExpireRows, SendMail
 from coterie.state.durable.messages import ID_MARGIN, ID_TIME, Mail, Output
 from coterie.state.durable.repairs import EraseTraces
 from coterie.state.limit_warnings import evicted_replies
+from tests.support.cores.journals import ADA, TILL, Calls
 from tests.support.cores.keys import Replica
 
 WITH_ID = ID_TIME + ID_MARGIN
@@ -109,3 +110,17 @@ def test_an_erasure_finds_both_kinds_in_small_steps(rows: str) -> None:
     for _ in range(4):
         after = shop.do(EraseTraces("cart", "ada", after=after, most=2)).next
     assert (shop.stored, shop.warnings()) == ("Bb", [])
+
+
+@pytest.mark.parametrize("party", [ADA, TILL], ids=["key", "named"])
+def test_each_replica_forgets_the_same_number_of_old_tickets_with_a_commit(party):
+    calls = Calls(Replica())
+    tickets = [bytes([number]) for number in range(30)]
+    calls.carts.do(SendMail("till", [Mail(b"m", None, ticket, 1) for ticket in tickets]))
+    calls.commit(TILL, len(tickets))
+    for _ in range(3):
+        calls.send(party)
+    calls.carts.now += 2000
+    calls.carts.do(ExpireRows(1))
+    calls.commit(party, 3)
+    assert sum(not calls.actors.receipts.knows(ticket) for ticket in tickets) == 1 + 16 + 2 * 3

@@ -159,6 +159,18 @@ def test_a_lost_segment_is_named_with_the_moment_that_works(world, harm):
     assert world.check().damage and not world.check().latest
 
 
+def test_a_damaged_segment_is_only_noted_if_a_deposed_leader_has_uploaded_its_entries_too(world):
+    node = founded(world)
+    deposed = node.writer
+    node.lead()
+    node.upload()
+    flip(world.objects("log/*/*")[-1])
+    node.append()
+    deposed.upload(node.log.last_index)
+    assert world.restore()[0] == 4
+    assert ["but other objects have its entries" in note for note in world.notes] == [True]
+
+
 def test_a_damaged_last_segment_is_not_skipped(world):
     founded(world).upload()
     flip(world.objects("log/*/*")[-1])
