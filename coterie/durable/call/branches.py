@@ -61,7 +61,7 @@ class CallBranches:
         self.waiting: dict[asyncio.Task[Any], Beginning] = {}
         self.timeouts = LoopTimeouts(self._loop)
         self.orphans = Orphans()
-        self.overtaking = Overtaking(self._main)
+        self.overtaking = Overtaking()
         self._fresh_errors = 0  # The number of errors that have left a wait or a task in the latest passes of the loop.
         self._is_stopping_orphans = False  # Whether the turn holds new waits back until it gets `OrphansCancelled`.
         self.late_failures: list[tuple[Beginning, list[asyncio.Task[Any]]]] | None = None
@@ -117,7 +117,7 @@ class CallBranches:
         wait.is_orphan = self.orphans.includes(task)
         if not wait.is_orphan:
             self.stop_orphans()
-            self.overtaking.note_beginning(task, wait)
+            self.overtaking.note_beginning(wait)
         if isinstance(wait, NodeWaitStart) and wait.is_timed and not wait.wanted.dropped and self.timeouts.limits(task):
             wait.mistake = UNDER_TIMEOUT
 

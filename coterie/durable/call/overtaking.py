@@ -1,6 +1,6 @@
 """Finds the waits that further work has overtaken after another wait's error.
 
-That work may be their undo. `turns/overtaken.py` keeps their retries back. Only the event loop's thread uses this module.
+That work may be their undo. `turns/overtaken.py` ends them after the method. Only the event loop's thread uses this module.
 """
 
 from __future__ import annotations
@@ -10,39 +10,27 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Any
 
-from coterie.durable.call.task_links import chain_of
 from coterie.durable.turns.asks import Beginning, Unwanted, has_effect
 
 
 class Overtaking:
     """The steps and asks of one call that were open at an error, each with its task."""
 
-    def __init__(self, main: asyncio.Task[Any] | None) -> None:
-        self._main = main
+    def __init__(self) -> None:
         self._beside_error: dict[Beginning, asyncio.Task[Any]] = {}  # No work has followed the error yet.
         self._overtaken: dict[Beginning, asyncio.Task[Any]] = {}
-        self._left: dict[Beginning, asyncio.Task[Any]] = {}  # The method has not awaited these overtaken waits since.
 
     def note_error(self, waits: Iterable[tuple[asyncio.Task[Any], Beginning]]) -> None:
         self._beside_error = {wait: task for task, wait in waits if has_effect(wait)}
 
-    def note_beginning(self, task: asyncio.Task[Any], wait: Beginning) -> None:
-        """Describe a wait that a task is about to begin, and those that it overtakes."""
-        if not (self._beside_error or self._left) or not has_effect(wait):
-            return
-        self._overtaken |= self._beside_error
-        self._left |= self._beside_error
-        self._beside_error = {}
-        if self._main in chain_of(task):
-            for each, owner in list(self._left.items()):
-                each.is_left_behind = self._main not in chain_of(owner)
-                if not each.is_left_behind:
-                    del self._left[each]
-            wait.overtakes = bool(self._left)
+    def note_beginning(self, wait: Beginning) -> None:
+        if self._beside_error and has_effect(wait):
+            self._overtaken |= self._beside_error
+            self._beside_error = {}
 
     def note_end(self, wait: Beginning) -> None:
-        for waits in self._beside_error, self._overtaken, self._left:
-            waits.pop(wait, None)
+        self._beside_error.pop(wait, None)
+        self._overtaken.pop(wait, None)
 
     def give_up(self) -> None:
         """Let no overtaken wait be tried again, since the method has returned."""

@@ -1,7 +1,7 @@
 """Keeps a step or an ask from following what may be its undo. Pure code.
 
 After one wait's error, the method may begin further work while another wait is still open. `call/overtaking.py` finds those waits.
-Their retries wait for that work, and none follows once the method has returned without awaiting them.
+No retry follows once the method has returned without awaiting them.
 """
 
 from __future__ import annotations
@@ -41,24 +41,14 @@ class OvertakenWaits(RetriedWaits):
                 cancel()
 
     def _admit_held(self) -> list[Tracked]:
-        """Defer the retries that must wait, and return the waits that may begin."""
+        """Return the held waits that may begin."""
         held = self._in[TrackedPhase.HELD]
-        deferred = self._in[TrackedPhase.DEFERRED]
-        for wait in [*deferred, *(each for each in held if each.start.is_left_behind)]:
-            phase = TrackedPhase.DEFERRED if self._must_defer(wait) else TrackedPhase.HELD
-            if wait.phase is not phase:
-                self._move(wait, phase)
         self._cut_off = [each for each in self._cut_off if each in self._running]
         return [] if self._cut_off else [each for each in held if not (each in self._unwanted and _needs_retry(each))]
-
-    def _must_defer(self, wait: Tracked) -> bool:
-        start = wait.start
-        is_due = _needs_retry(wait) and self._now() >= wait.postponed_until
-        return is_due and start.is_left_behind and not start.is_orphan and any(each.start.overtakes for each in self._open.values())
 
 
 def _needs_retry(wait: Tracked) -> bool:
     """Return whether a wait can end only through a further try."""
     if wait.phase is TrackedPhase.HELD:  # A crash may have cut off a step, but the callee of an ask continues.
         return wait.failures > 0 if wait.start.is_ask else wait.has_begun
-    return wait.phase in (TrackedPhase.PAUSED, TrackedPhase.POSTPONED, TrackedPhase.DEFERRED)
+    return wait.phase in (TrackedPhase.PAUSED, TrackedPhase.POSTPONED)

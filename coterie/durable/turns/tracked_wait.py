@@ -25,7 +25,6 @@ class TrackedPhase(IntEnum):  # Phases are keys of dicts, and an `Enum` computes
     WAITING = auto()  # A node wait is on its way to the cluster, or is open there.
     PAUSED = auto()  # A try has failed unexpectedly, and the next one follows after a pause.
     POSTPONED = auto()  # A step has raised `Retry`. The next try follows at the time that it has named, and nothing has failed.
-    DEFERRED = auto()  # The next try is due, but work that may be the wait's undo is open. See `overtaken`.
     READY = auto()  # The wait has its outcome, but the method must first get other ones.
     PACED = auto()  # The stored outcome is next, but the wait has not yet lasted as long as it did. See `Cursor.is_paced`.
     RELEASED = auto()  # The outcome is on its way to the method. At most one wait is in this phase.

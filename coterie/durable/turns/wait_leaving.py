@@ -49,7 +49,7 @@ class LeavingWaits(WaitTable):
         waits = self._in
         count = len(waits[TrackedPhase.ASKING]) + len(waits[TrackedPhase.WAITING])
         count += len(waits[TrackedPhase.PAUSED]) + len(waits[TrackedPhase.POSTPONED])
-        return 0 < count == len(self.unfinished) and not (self._running or self._released or self._is_ending) and self._cursor.is_done
+        return 0 < count == len(self._open) and not (self._running or self._released or self._is_ending) and self._cursor.is_done
 
     def _prepare_waiting(self) -> Got:
         """Store what the next attempt must know, and name the outcomes that it lacks."""
@@ -81,7 +81,7 @@ class LeavingWaits(WaitTable):
         self._is_leaving = True
         waiting = self._prepare_waiting()
         waiting.ids.extend(() if is_settled else self._unused_outcomes())
-        seconds = max(0.0, min(each.review_at for each in self.unfinished) - self._now())
+        seconds = max(0.0, min(each.review_at for each in self._open.values()) - self._now())
         if self._in[TrackedPhase.PAUSED]:
             self.leave()
             self.pause = seconds
@@ -110,7 +110,7 @@ class LeavingWaits(WaitTable):
     def _leave_at(self) -> float:
         """When the attempt ends, so that it spends a pause outside its process."""
         paused = self._in[TrackedPhase.PAUSED]
-        if not paused or len(paused) < len(self.unfinished) or self._released is not None or not self._cursor.is_done:
+        if not paused or len(paused) < len(self._open) or self._released is not None or not self._cursor.is_done:
             return math.inf
         if any(isinstance(each.start, Asked) and each.start.timeout is not None for each in paused):  # Its time would begin again.
             return math.inf
@@ -125,8 +125,7 @@ class LeavingWaits(WaitTable):
     @property
     def longest_pause(self) -> float:
         """The seconds after which a retry must begin, so that a wait can give up."""
-        ends = [each.give_up_at for each in self._limited if each.phase is not TrackedPhase.DEFERRED]
-        return max(0.0, min(ends, default=math.inf) - self._now())
+        return max(0.0, min([each.give_up_at for each in self._limited], default=math.inf) - self._now())
 
     @property
     def attempts_left(self) -> int | None:

@@ -38,7 +38,6 @@ from coterie.state.durable.messages import Identity, Message, Output
 from coterie.state.durable.paths import failure_id
 
 _IDLE: Final = (TrackedPhase.ASKING, TrackedPhase.WAITING, TrackedPhase.PAUSED, TrackedPhase.POSTPONED)
-_INDEXED: Final = (TrackedPhase.HELD, TrackedPhase.DEFERRED, TrackedPhase.READY, *_IDLE)
 UNDER_WAY: Final = (TrackedPhase.STARTING, *_IDLE)
 TIMEOUTS: Final = (MarkKind.TIMED_OUT, MarkKind.INTERRUPTED)
 
@@ -84,7 +83,7 @@ class WaitTable:
 
         self._tracked: dict[Wait, Tracked] = {}  # All waits of the attempt, by their `start`.
         self._open: dict[bytes, Tracked] = {}  # The waits before the phase RELEASED, by their ids, oldest first.
-        self._in: dict[TrackedPhase, dict[Tracked, None]] = {phase: {} for phase in _INDEXED}
+        self._in: dict[TrackedPhase, dict[Tracked, None]] = {phase: {} for phase in (TrackedPhase.HELD, TrackedPhase.READY, *_IDLE)}
         self._requests: dict[Wait, Tracked] = {}  # The waits that have a `request`, by that request.
         self._open_asks: Counter[bytes] = Counter()  # The open asks by the id of their entry, which asks with a `message_id` share.
         # The steps from the phase STARTING on whose function has not ended. A thread outlasts a wait that the method has stopped.
@@ -125,9 +124,7 @@ class WaitTable:
 
     @property
     def unfinished(self) -> Collection[Tracked]:
-        """The open waits, except those that only wait for the end of another one."""
-        deferred = self._in[TrackedPhase.DEFERRED]
-        return [each for each in self._open.values() if each not in deferred] if deferred else self._open.values()
+        return self._open.values()
 
     @property
     def paused(self) -> Collection[Tracked]:

@@ -330,7 +330,7 @@ class Waits(OvertakenWaits):
         if self._has_departure:
             self._has_departure = False
             self._store(departure=Departure(self._cursor.path.departure.number))
-        if not (self._in[TrackedPhase.HELD] or self._in[TrackedPhase.DEFERRED]):
+        if not self._in[TrackedPhase.HELD]:
             return
         held = self._admit_held()
         if self._gather is not None:

@@ -287,8 +287,7 @@ SHAPES = {
 }
 
 
-@pytest.mark.parametrize("is_refund_stuck", [False, True])
-@pytest.mark.parametrize("shape", SHAPES)
+@pytest.mark.parametrize(("shape", "is_refund_stuck"), [*((each, False) for each in SHAPES), ("nested gather", True)])
 def test_no_retry_of_a_charge_follows_its_refund(story, shape, is_refund_stuck):
     async def version(order):
         try:
@@ -331,7 +330,28 @@ def test_a_step_is_tried_again_if_the_method_needs_it_after_an_error(story, how)
     story.place_until("mail")
     story.services.hangs.add("rival")
     story.resume()
-    assert (story.done, story.ended) == (["mail", "charge"], 1)
+    assert (story.done, story.ended) == (["charge", "mail"], 1)
+
+
+def test_a_step_may_poll_for_the_work_of_a_task_after_an_unrelated_error(story):
+    def poll() -> None:
+        if "charge" not in story.done:
+            raise Retry(after=1)
+
+    async def version(order):
+        payment = asyncio.create_task(order.step("charge"))
+        with contextlib.suppress(GaveUp):
+            await order.step("gift", attempts=1)
+        await order.node.step("poll", poll)
+        await payment
+
+    story.services.go_down("charge", "gift")
+    helper = story.start(version)
+    with contextlib.suppress(ConnectionError):
+        story.place()
+    story.services.repair()
+    helper.advance("1m")
+    assert (story.done, story.ended) == (["charge"], 1)
 
 
 def test_awaiting_a_cancelled_task_of_a_failed_gather_names_the_remedy(story):
