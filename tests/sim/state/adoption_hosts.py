@@ -28,7 +28,7 @@ from coterie.proto.formats import FORMAT_14
 from coterie.proto.packing import pack
 from coterie.state.codec import decode, encode
 from coterie.state.durable.commands import Checkpoint, KeyCommits
-from coterie.state.durable.journal_values import EventKind, Got, Mark, MarkedAsk, MarkKind
+from coterie.state.durable.journal_values import EventKind, Got, Mark, MarkedAsk, MarkKind, Tries
 from coterie.state.durable.messages import Identity, Output, key_in
 from coterie.state.tables import text_key
 from tests.sim.state.order_world import OrderHost
@@ -90,8 +90,11 @@ class _EarlierRecorder(Recorder):
 class _EarlierWaits(Waits):
     only_waits = False  # Such a call stays in its process while it waits.
 
-    def _store(self, *args: object, **notes: object) -> None:
-        """Store nothing, since only a path has tries and timeouts."""
+    def _store(self, tries: Tries | None = None, **notes: object) -> None:
+        """Store only the last error of a wait with `give_up_after`, in its clock."""
+        if tries is not None and self._open[tries.wait].start.give_up_after is not None:
+            clock = text_key(tries.wait.hex(), "clock", "0")
+            self._turn.batch().add_mark(Mark(clock, self._message.topic, self._message.seq, MarkKind.CLOCK, tries.wait, tries.error))
 
     def _mark(self, wait: Tracked, kind: MarkKind, outcome: Output | None) -> Mark:
         start = wait.start

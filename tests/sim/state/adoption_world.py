@@ -5,7 +5,8 @@ format 15 during the faults. Some earlier workers remain until the faults end.
 
 The books of `refund_rules` must be exact, no step runs after its result is stored, and no earlier worker gets an adopted message. Each
 order must end, unless work has followed a step's failure that its worker didn't store. Such an order may stop with `PathChanged`, and an
-operator then skips it. `adoption_bugs.py` has the deliberate bugs.
+operator then skips it. So may an order without options whose step's result was stored only after its `asyncio.timeout`, since the journal
+doesn't say whether the timeout has stopped that step. `adoption_bugs.py` has the deliberate bugs.
 
 Requeues, topics, and the deadlines of `give_up_after` are not covered. `make sim` runs this world for every seventh seed.
 """
@@ -19,6 +20,7 @@ from coterie.actors.handler import Record
 from coterie.proto.formats import FORMAT_14, FORMAT_15
 from coterie.state.durable.asks import Party
 from coterie.state.durable.commands import Checkpoint, KeyCommit
+from coterie.state.durable.journal_entries import journal_key
 from coterie.state.durable.messages import Identity, Message
 from coterie.state.durable.repairs import SkipMessage, id_of_message
 from tests.sim.state.adoption_hosts import AdoptionProcess, earlier_rules
@@ -140,9 +142,19 @@ class AdoptionWorld(RefundWorld):
             name, key = place
             error = (state.actors.keyed[name].rows.head(key) if key else state.actors[name]).error
             for message in mailbox_of(state, place)[:1] if error.startswith("PathChanged") else ():
-                if (place, message.seq) in self.truth.may_stop:
+                if (place, message.seq) in self.truth.may_stop or self._has_late_result(place, message):
                     self.truth.skipped.add(self.truth.by_seq[place, message.seq])
                     self._command(SkipMessage(name, key, id_of_message(message)))
+
+    def _has_late_result(self, place: Place, message: Message) -> bool:
+        """Return whether an adopted step inside `asyncio.timeout` has a stored duration above that limit."""
+        order = self.truth.by_seq.get((place, message.seq))
+        journals = self.truth.state.actors.journals
+        identity = Identity.of(message)[:2]
+        if self.has_finish or not isinstance(order, Order) or order.limit is not Limit.SCOPE:
+            return False
+        steps = [each for each in journals.entries(place[0], journal_key(place[1], *identity)) if each.label in ("ship", "label")]
+        return journals.is_adopted(Party(*place), *identity) and any(each.got and each.took >= order.seconds for each in steps)
 
 
 def run(seed: int, nodes: int = 0, faults: Collection[str] = ()) -> AdoptionWorld:
