@@ -223,7 +223,7 @@ class Cursor:
         events = self.path.events
         places = [place for place in sorted(self._pending) if events[place].kind in BEGINNINGS]
         expected = [events[place] for place in places]
-        if instead and (event := self.next) is not None and event.kind is EventKind.ENDED:
+        if (instead or not expected) and (event := self.next) is not None and event.kind is EventKind.ENDED:
             beginning = events[self._beginnings[event.wait]]
             expected.insert(0, PathEvent(event.kind, event.wait, event.seconds, beginning.label, beginning.callee))
         self.departure = Departure(self.path.departure.number + 1, _shown(expected), _shown(instead))

@@ -169,8 +169,12 @@ def _may_stop(world: AdoptedWorld) -> bool:
     is_unstored = any(span.kind == "step" and (span.outcome == "ConnectionError" or world.cut.engine != "finish") for span in failures)
     # A failed attempt could forget failures, although the journal kept the work that had followed them.
     is_forgotten = bool(failures) and any(attempt.ending in ("retry", "letter") for attempt in world.earlier)
+    # After a crash, a wait could get another outcome than the failure on which the method had acted. The journal then mixes two paths.
+    failed = {span.place: span for span in reversed(failures)}
+    ended = [span for attempt in world.earlier for span in attempt.waits if span.ended and span.place in failed]
+    is_mixed = any(span.outcome not in ("nothing", failed[span.place].outcome) for span in ended)
     # A derived path lacks the times of its waits, which decide a race against a sleep.
-    return world.cut.engine != "strict" and (is_unstored or is_forgotten or races_a_sleep(world.program))
+    return world.cut.engine != "strict" and (is_unstored or is_forgotten or is_mixed or races_a_sleep(world.program))
 
 
 def _repeats(world: AdoptedWorld) -> Iterator[str]:

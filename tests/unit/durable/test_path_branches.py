@@ -192,6 +192,27 @@ def test_an_uncaught_timeout_that_work_has_followed_stays_stuck(story):
     assert (story.done, story.ended) == (["release"], 0)
 
 
+def test_a_timeout_hides_no_changed_path(story):
+    def version(stops_quote):
+        async def run(order):
+            quote = asyncio.create_task(order.step("quote"))
+            if stops_quote:
+                await asyncio.sleep(0)
+                quote.cancel()
+            await asyncio.wait([quote])
+            async with asyncio.timeout(0.01 if stops_quote else None):
+                await order.step("ship")
+
+        return run
+
+    story.start(version(False))
+    story.place_until("ship")
+    story.deploy(version(True))
+    with pytest.raises(PathChanged, match="'quote'"):
+        story.resume()
+    assert story.done == ["quote"]
+
+
 def test_the_timeout_of_the_class_stores_nothing(together):
     async def version(order):
         await order.step("card")
