@@ -302,7 +302,8 @@ class Waits(OvertakenWaits):
             self._release_next()
             if self._gather is not None and self._released is None and self._gather.is_due(self._open):
                 self._gather.cancel()
-            self._check_ending(self._now())
+            if self._may_end_early:
+                self._check_ending(self._now())
         if self.only_waits:
             self._idling.begin(has_asks=bool(self._in[TrackedPhase.ASKING]))
         else:
@@ -575,6 +576,11 @@ class Waits(OvertakenWaits):
         # A plain method without threads has no other branch that could still ask for the event.
         return -math.inf if self.blocks and not self._has_branches else max(self._progress_at, self.since) + self._cursor.patience
 
+    @property
+    def _may_end_early(self) -> bool:
+        """False if the attempt can neither stall in a replay nor leave for a pause."""
+        return bool(self._in[TrackedPhase.PAUSED]) or not self._cursor.is_done
+
     def _check_ending(self, now: float) -> None:
         if now >= self.depart_at and self._gather is not None and not self._gather.is_cancelling:
             # The path shows no cancellation of an orphan that was in no wait, but the method may need that to go on.
@@ -596,7 +602,8 @@ class Waits(OvertakenWaits):
     def wake_at(self) -> float:
         if self._is_ending:  # Only a coroutine that hangs in a step is still interrupted.
             return self.give_up_at
-        return min(self.give_up_at, self._alarms.first, self.depart_at, self._leave_at, self._idling.check_at)
+        due_at = min(self.give_up_at, self._alarms.first, self._idling.check_at)
+        return min(due_at, self.depart_at, self._leave_at) if self._may_end_early else due_at
 
     def flush(self) -> None:
         """Do what has become due."""
