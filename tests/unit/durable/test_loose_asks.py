@@ -106,3 +106,16 @@ def test_a_suspect_continues_only_once_its_attempt_is_stored_again():
     assert not asked.reply.done
     assert start.commit().attempt.number == 1
     assert asked.reply.get(timeout=0) == REPLY
+
+
+@pytest.mark.parametrize("is_answered", [False, True])
+def test_a_timeout_ends_an_ask_unless_its_answer_has_arrived(is_answered):
+    start = Start()
+    asked = start.ask()
+    start.commit()
+    start.has_slot = False
+    if is_answered:
+        asked.answer(REPLY)
+    start.turn.stop_waiting(asked, timeout := TimeoutError())
+    start.turn.resume()
+    assert (asked.outcome, start.commit().withdrawn) == (REPLY if is_answered else timeout, (asked.id,))

@@ -123,3 +123,12 @@ def test_work_that_began_before_an_outcome_arrived_precedes_that_outcome(call):
 def test_a_mark_alone_keeps_a_message_from_a_process_that_reads_no_journals(call):
     call.fail(PAY, MarkKind.GAVE_UP)
     assert call.actors.journals.needs_format_11(call.party, call.first(call.party))
+
+
+@pytest.mark.parametrize("is_own", [False, True], ids=["with the id of a step", "without a stored message"])
+def test_a_misplaced_mark_changes_nothing(call, is_own):
+    call.step(call.party, "pay", b"paid")
+    topic, seq = call.place(call.party)
+    before = left_in(call.actors)
+    call.note(marks=[Mark(text_key("mark") if is_own else PAY, topic, 0 if is_own else seq, MarkKind.RAISED, UNDO)])
+    assert left_in(call.actors) == before

@@ -8,6 +8,7 @@ from coterie.actors.runtime.futures import succeeded
 from coterie.state.commands import Counted, Done, Stepped
 from coterie.state.durable import deletion, history_queries
 from coterie.state.durable.commands import DeleteActor, ExpireRows
+from coterie.state.durable.history import TRIM_STEP
 from coterie.state.durable.journal_values import KEPT_STEPS, Notes, Run, Step
 from coterie.state.durable.operations import AWAITS_OUTBOX
 from coterie.state.durable.repairs import EraseMentions, EraseTraces
@@ -214,3 +215,12 @@ def test_a_deploy_uses_the_largest_age_and_the_largest_budget_of_its_workers(ord
     carts.leave("large")
     carts.work("long", **options["long"])
     assert (carts.page().age, carts.page().budget) == (7 * DAY, 1 << 20)
+
+
+def test_a_command_removes_old_records_in_proportion_to_those_that_it_adds():
+    carts = Recording()
+    carts.finish(*"a" * (2 * TRIM_STEP + 3))
+    carts.now += DAY
+    carts.send("b", "c")
+    carts.work("w", carts.step("b"), carts.step("c"), history=DAY)
+    assert len(carts.state.actors.histories["cart"].records) == 3 + 2

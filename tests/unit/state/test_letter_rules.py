@@ -12,7 +12,7 @@ from coterie.state.codec import encode_result
 from coterie.state.commands import Conflict, Counted, Declined, Progress, Refused
 from coterie.state.durable.commands import ChangeKey, DeleteActor, RegisterActor, SentOutbox
 from coterie.state.durable.journals import DISMISSED_TIME
-from coterie.state.durable.messages import MAILBOX, Identity, Output, TimerChange
+from coterie.state.durable.messages import MAILBOX, Identity, Output, TimerChange, ticket_of
 from coterie.state.durable.repairs import (
     ChangeLetters,
     CorrectState,
@@ -85,6 +85,12 @@ def test_a_letter_of_format_10_is_requeued_once_too(calls):
     headers = letter_headers(MAILBOX + "cart", 1, 1, 1.0, "n1", 1, "failed") | {FOR_HANDLER: "cart", KEY_HEADER: "ada"}
     assert [calls.carts.do(RequeueLetter(7, b"old", headers)).counts for _ in range(2)] == [{"requeued": 1}, {"repeated": 1}]
     assert calls.carts.waiting("ada") == [b"old"]
+
+
+def test_a_letter_that_a_node_of_0_7_has_requeued_counts_as_a_repeat(calls):
+    headers = letter_headers(MAILBOX + "cart", 1, 1, 1.0, "n1", 1, "failed") | {FOR_HANDLER: "cart", KEY_HEADER: "ada"}
+    calls.carts.send("ada", data=b"old", ticket=ticket_of("cart", "dead-letter-requeued-7", "ada"))
+    assert (calls.carts.do(RequeueLetter(7, b"old", headers)).counts, calls.carts.waiting("ada")) == ({"repeated": 1}, [b"old"])
 
 
 def test_an_open_letter_is_found_by_its_number_without_its_copy(calls):

@@ -67,6 +67,13 @@ def test_a_read_waits_for_its_answer_or_its_deadline(site, op, fields, command, 
     assert bool(content(long.get(timeout=0))) == bool(command)
 
 
+@pytest.mark.parametrize(
+    ("op", "fields"), [("orders", ("a", "", 0)), ("grants", ("a", "", 0)), ("mail", ("a", 0)), ("outcomes", ([],)), ("answers", ("a", []))]
+)
+def test_a_node_that_has_applied_nothing_answers_too(op, fields):
+    assert Driven().ask(StateRead(op, pack((*fields, 0)), 60, "local")).get(timeout=0)
+
+
 def test_a_grant_and_a_page_of_grants_end_by_their_size(site, monkeypatch):
     site.send("a", "a", "a", "a", "b", "c")
     size = size_of(site.granted().grants[0].messages[0])

@@ -111,3 +111,14 @@ def test_on_a_full_disk_the_leader_discards_an_import_that_has_stopped(obstacle)
             replica.do(stage(2 + second))
     assert staged == [1] * 5 + [obstacle is not None]
     assert leader.wake_at(replica.state.actors) == (math.inf if obstacle == "follower" else 6)
+
+
+def test_a_key_with_rows_waits_for_a_worker_that_knows_rows():
+    replica = Replica()
+    replica.do(stage(1))
+    replica.do(switch(entries=1))
+    replica.join("old", reads=0)
+    replica.send("ada", "bob")
+    assert (replica.holder("ada"), replica.holder("bob")) == (None, "old")
+    replica.join("new")
+    assert replica.holder("ada") == "new"

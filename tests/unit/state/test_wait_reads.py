@@ -156,6 +156,8 @@ def test_the_asks_behind_a_sleep_are_no_backlog_of_the_class(calls):
     calls.sleep(ADA, "nap")
     keys = {"ada": Queue(2, 0, False), "bob": Queue(1, 0, True), "new": Queue(0, 0, True)}
     assert calls.of_keys("ask_queues", "cart", list(keys)) == Queues(Queue(2, 0, True), keys, line=1)
+    calls.carts.work("w", slots=3, **calls.options)
+    assert calls.of_keys("ask_queues", "cart", []) == Queues(Queue(0, 0, True), {}, line=0)
     assert calls.of_keys("ask_queues", "shop", []) is None
 
 
