@@ -4,12 +4,13 @@ import math
 
 import pytest
 
+from coterie import CallCancelled, GaveUp
 from coterie.actors.runtime import LightFuture
 from coterie.durable.turns.asks import RETRY_PAUSE, Asked
 from coterie.durable.turns.batching import Effects
 from coterie.durable.turns.named_turn import HUNG, NamedTurn
 from coterie.durable.turns.surroundings import Surroundings
-from coterie.proto.record_batch import IDENTITY_HEADER, KEY_HEADER
+from coterie.proto.record_batch import CLASS_HEADER, IDENTITY_HEADER, KEY_HEADER
 from coterie.sdk.holder import HolderPorts
 from coterie.state.commands import Acquire, BreakLock
 from coterie.state.durable.asks import Party
@@ -231,7 +232,7 @@ def test_the_history_names_the_timers_that_a_call_has_set_and_cancelled():
 
 
 def ask_cart(till, key, blocks=True, give_up_after=None):
-    asked = Asked(Ask(b"", "", 0, b"", "cart", Mail(b"1", {KEY_HEADER: key})))
+    asked = Asked(Ask(b"", "", 0, b"", "cart", Mail(b"1", {KEY_HEADER: key, CLASS_HEADER: "buy()"})))
     asked.blocks = blocks
     asked.give_up_after = give_up_after
     asked.report = lambda event: None
@@ -267,3 +268,44 @@ def test_no_pause_outlasts_the_time_at_which_a_wait_gives_up(till, carts):
     ask_cart(till, "ada", give_up_after=10)
     till.run(4)
     assert till.turn.longest_pause == till.turn.give_up_at - till.node.time == pytest.approx(6)
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_only_the_cancel_of_its_own_message_is_an_expected_end_of_a_tell(till, carts, is_cancelled):
+    asked = ask_cart(till, "ada", give_up_after=10)
+    assert till.turn.batch().size >= asked.size + len("buy()")
+    till.run()
+    till.turn.cancel("", 1) if is_cancelled else till.run(10)
+    till.run()
+    assert (type(asked.outcome), till.turn.is_expected(asked.outcome)) == (CallCancelled if is_cancelled else GaveUp, is_cancelled)
+    assert ("has not succeeded within its give_up_after," in str(asked.outcome)) != is_cancelled
+
+
+def test_each_failed_read_of_answers_has_its_own_pause(till, carts):
+    till.reads.clear()
+    for key in ("ada", "bob"):
+        till.failing = {"answers"}
+        ask_cart(till, key, blocks=False)
+        till.run(RETRY_PAUSE / 2 - 0.01)
+    till.run(2 * RETRY_PAUSE)
+    first, second, *repeats = [time for name, time in till.reads if name == "answers"]
+    assert repeats == pytest.approx([first + RETRY_PAUSE, second + RETRY_PAUSE])
+
+
+def test_operators_see_how_many_attempts_a_message_has_left(till):
+    till.send(Mail(b"1"))
+    till.turn.take()
+    till.turn.failed(OSError("down"))
+    till.run()
+    assert till.node.state.actors.histories["till"].drafts.first().gives_up == (None, DeliveryRules().attempts - 1)
+
+
+def test_the_history_has_the_records_of_topics_which_only_the_process_sees():
+    till = Till("orders", history=60_000)
+    till.begin_turn()
+    till.records = [Message(9, 0, "orders", 1, 0.0, b"order")]
+    till.end_call()
+    till.turn.take()
+    till.end_call()
+    (record,) = till.node.state.actors.histories["till"].records
+    assert (record.kind, record.arguments.data) == ("record", b"order")

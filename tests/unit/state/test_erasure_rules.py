@@ -115,6 +115,12 @@ def test_the_record_of_a_requeue_names_its_first_sender_until_the_erasure(calls,
     assert seen == [("letter", "actor", key, not is_erased), ("succeeded", "requeue", key, not is_erased)]
 
 
+def test_the_history_knows_which_key_has_sent_the_message_of_a_letter(calls):
+    tell(calls, ADA, BOB)
+    calls.give_up(BOB)
+    assert calls.actors.histories["cart"].first_sender("bob", records_of(calls, BOB)[0].call).key == "ada"
+
+
 def test_the_errors_of_stuck_keys_and_their_attempts_lose_the_key(calls):
     for party, error in ((BOB, "KeyError: ada"), (EVE, "KeyError: adam")):
         calls.send(party)

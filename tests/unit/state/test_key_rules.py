@@ -462,3 +462,12 @@ def test_replicas_agree_wherever_their_rows_are(seed):
         check_counts(replicas[1][0].keys)
         if number % 10 == 9:
             assert len({replica.state.digest() for replica, _ in replicas}) == 1, number
+
+
+def test_the_choice_of_a_worker_never_changes_since_replicas_of_all_versions_must_agree():
+    carts = Replica()
+    for worker in "abc":
+        carts.join(worker, 100)
+    keys = [str(number) for number in range(24)]
+    carts.send(*keys)
+    assert "".join(map(carts.holder, keys)) == "bbacccbabcbcbabacccbccba"

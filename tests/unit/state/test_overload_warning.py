@@ -6,6 +6,7 @@ import copy
 
 import pytest
 
+from coterie.state.durable.ask_rates import Rates, why_overloaded
 from coterie.state.durable.replies import ActorRecord
 from coterie.state.durable.reports import ActorFacts, ActorMonitor, AskFacts, KeyFacts, OldestGrant, backlog_of
 from coterie.state.locks import LockRequest
@@ -105,3 +106,7 @@ def test_asks_that_pile_up_behind_one_call_are_no_overload(held_up: dict[str, ob
 def test_many_callers_that_wait_politely_are_no_overload() -> None:
     watched = Watched(BUSY)
     assert watched.run(1, 5000, 150) + watched.run(60, 150, 150) == []
+
+
+def test_a_rate_below_ten_has_two_digits() -> None:
+    assert "it gets 1,234 asks a second, and answers 9.4;" in why_overloaded(Rates(1234.4, 9.44, 0, 0, 1, False), False, "")

@@ -100,6 +100,7 @@ def test_a_stored_key_is_passed_over_unless_the_import_overwrites():
 def test_on_a_full_disk_the_leader_discards_an_import_that_has_stopped(obstacle):
     replica = Replica()
     leader = StoppedImports(SimpleNamespace(lacks_room=lambda: obstacle != "room"), lambda command, session: replica.do(command))
+    assert leader.wake_at(replica.state.actors) == math.inf
     leader.set_topology(Topology(term=1, leader_id="n1", leads=obstacle != "follower"))
     replica.do(stage(1))
     staged = []
@@ -122,3 +123,16 @@ def test_a_key_with_rows_waits_for_a_worker_that_knows_rows():
     assert (replica.holder("ada"), replica.holder("bob")) == (None, "old")
     replica.join("new")
     assert replica.holder("ada") == "new"
+
+
+@pytest.mark.parametrize(("row", "result"), [(b"sa", Done), (b"ia", Refused), (b"s\xff", Refused)])
+def test_an_id_of_the_type_text_has_its_mark_and_is_valid_utf_8(row, result):
+    assert isinstance(Replica().do(StageRows("cart", "first", [("ada", RowChanges("entries", True, {row: b"1"}))])), result)
+
+
+def test_a_review_sweeps_as_many_rows_as_its_command_says():
+    replica = Replica()
+    replica.do(stage(*range(5)))
+    replica.do(DiscardImport("cart", "first"))
+    replica.do(ReviewActors(3))
+    assert len(replica.keys.rows.user.rows) == 2
