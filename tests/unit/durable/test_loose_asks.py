@@ -119,3 +119,10 @@ def test_a_timeout_ends_an_ask_unless_its_answer_has_arrived(is_answered):
     start.turn.stop_waiting(asked, timeout := TimeoutError())
     start.turn.resume()
     assert (asked.outcome, start.commit().withdrawn) == (REPLY if is_answered else timeout, (asked.id,))
+
+
+def test_the_open_asks_may_fill_their_limit_exactly(monkeypatch):
+    monkeypatch.setattr(loose_asks, "MAX_WAITING_BYTES", Start().ask().size)
+    assert Start().ask().is_open
+    with pytest.raises(PayloadTooLarge):
+        Start().ask(size=2)

@@ -15,7 +15,7 @@ from coterie.sdk.holder import HolderPorts
 from coterie.state.commands import Acquire, BreakLock
 from coterie.state.durable.asks import Party
 from coterie.state.durable.commands import RegisterActor, SendMail
-from coterie.state.durable.messages import Ask, Identity, Mail, Message, Output, Page, TimerChange
+from coterie.state.durable.messages import OVERHEAD, Ask, Identity, Mail, Message, Output, Page, TimerChange
 from coterie.state.durable.repairs import PauseActor, RetryActor
 from coterie.state.messages import DeliveryRules, FetchMessages, StateRead
 from coterie.state.positions import PREFIX
@@ -273,12 +273,16 @@ def test_no_pause_outlasts_the_time_at_which_a_wait_gives_up(till, carts):
 @pytest.mark.parametrize("is_cancelled", [False, True])
 def test_only_the_cancel_of_its_own_message_is_an_expected_end_of_a_tell(till, carts, is_cancelled):
     asked = ask_cart(till, "ada", give_up_after=10)
-    assert till.turn.batch().size >= asked.size + len("buy()")
     till.run()
     till.turn.cancel("", 1) if is_cancelled else till.run(10)
     till.run()
     assert (type(asked.outcome), till.turn.is_expected(asked.outcome)) == (CallCancelled if is_cancelled else GaveUp, is_cancelled)
     assert ("has not succeeded within its give_up_after," in str(asked.outcome)) != is_cancelled
+
+
+def test_an_ask_and_its_event_count_towards_the_size_of_their_batch(till, carts):
+    asked = ask_cart(till, "ada")
+    assert till.turn.batch().size == asked.size + len("buy()") + OVERHEAD // 2 + len("buy()" + "cart")
 
 
 def test_each_failed_read_of_answers_has_its_own_pause(till, carts):
