@@ -72,7 +72,9 @@ class Trial:
             code = pytest(self._tree, "-x", "--tb=no", *timeouts, f"--only-listed={listed}", *files, timeout=10 * limit)
         except subprocess.TimeoutExpired:  # A test has left a thread that keeps the process from ending.
             return True
-        if code > ExitCode.INTERRUPTED:
+        # pytest reports a usage error both for a missing file and for a change that breaks the imports of `conftest.py`.
+        breaks_imports = code == ExitCode.USAGE_ERROR and all((self._tree / file).exists() for file in files)
+        if code > ExitCode.INTERRUPTED and not breaks_imports:
             sys.exit(f"pytest has ended with the code {code}; run it on {', '.join(files)} to see why")
         return code != 0
 
