@@ -160,3 +160,12 @@ def test_an_erasure_leaves_no_name_or_value_of_a_signal(calls):
     for _ in range(2):
         after = calls.carts.do(EraseTraces(*ADA, after)).next
     assert b"private" not in b"".join(calls.carts.state.snapshot())
+
+
+@pytest.mark.parametrize(("kind", "outcome"), [(MarkKind.RAISED, "failed"), (MarkKind.GAVE_UP, "gave up")])
+def test_a_step_shows_the_kind_of_its_stored_failure(calls, kind, outcome):
+    calls.send(ADA)
+    calls.step(ADA, "pay")
+    calls.stop(ADA, "pay", kind)
+    calls.finish(ADA)
+    assert [each.outcome for each in page(calls).records[0].steps] == [outcome]
