@@ -8,7 +8,7 @@ from coterie.proto.formats import FORMAT_10, NEWEST_FORMAT
 from coterie.proto.record_batch import CLASS_HEADER
 from coterie.state.durable.calls import MAX_COUNTED, ReportCalls, Tally
 from coterie.state.durable.commands import BEGIN_FORMAT, ChangeKey, ReviewActors
-from coterie.state.durable.messages import KEYS, TimerChange
+from coterie.state.durable.messages import KEYS, LARGE_STATE, TimerChange
 from coterie.state.durable.repairs import PauseActor
 from coterie.state.durable.reports import ActorMonitor, backlog_of, facts_of
 from tests.support.cores.keys import Replica
@@ -79,3 +79,12 @@ def test_a_paused_class_is_neither_hung_nor_behind():
     assert [seen(0), seen(60)] == [((), 0), (("hung_keys",), 2)]
     carts.do(PauseActor("cart", True))
     assert [seen(61), seen(4000)] == [(("paused",), 0)] * 2
+
+
+def test_a_large_state_of_format_10_is_counted_by_the_next_review():
+    carts = Replica(form=FORMAT_10)
+    carts.join("old")
+    carts.store("ada", bytes(LARGE_STATE + 1))
+    carts.do(BEGIN_FORMAT[NEWEST_FORMAT]())
+    carts.do(ReviewActors())
+    assert facts_of(carts.state)[0].keys.large == 1

@@ -5,10 +5,10 @@ import pytest
 from coterie.state.commands import Acquire, BreakLock
 from coterie.state.durable import pending
 from coterie.state.durable.commands import RegisterActor
-from coterie.state.durable.messages import Output
+from coterie.state.durable.messages import Ask, Output
 from coterie.state.durable.pending import REACTION, ActorWork
-from coterie.state.durable.repairs import PauseActor
-from tests.support.cores.journals import ADA, BOB, TILL
+from coterie.state.durable.repairs import PauseActor, SkipMessage
+from tests.support.cores.journals import ADA, BOB, TILL, mail_for
 from tests.support.cores.keys import START, timer
 from tests.support.cores.reads import ReadCalls
 
@@ -125,3 +125,19 @@ def test_timers_are_selected_by_actor_key_and_name(calls, monkeypatch):
     assert [due("", "", ""), due("cart", "", ""), due("cart", "ada", ""), due("", "", "a")] == [[1, 2, 3, 4], [1, 3, 4], [1, 4], [2, 3, 4]]
     monkeypatch.setattr(pending, "MAX_TIMERS", 2)
     assert len(due("", "", "")) == 3
+
+
+def test_a_named_actor_expects_a_new_turn_after_a_skip(calls):
+    calls.send(TILL)
+    calls.carts.do(SkipMessage("till"))
+    calls.carts.do(BreakLock("coterie.on/till"))
+    assert work_of(calls, TILL).is_starting
+
+
+def test_the_ask_of_an_earlier_turns_start_holds_up_no_later_turn(calls):
+    calls.commit(TILL, asks=(Ask(bytes(16), "", 0, b"", "cart", mail_for(ADA)),))
+    assert work_of(calls, TILL).is_held_up
+    calls.carts.do(BreakLock("coterie.on/till"))
+    calls.carts.do(Acquire("coterie.on/till", "n1", "p", 10, 10))
+    calls.commit(TILL)
+    assert not work_of(calls, TILL).is_held_up
