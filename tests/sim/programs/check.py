@@ -115,6 +115,10 @@ def _faults_of_history(world: World) -> Iterator[str]:
     starts = [span.name for attempt in world.attempts for _, span in attempt.work if span.kind == "step"]
     has_repeat = len(set(starts)) < len(starts)
     stopped = [span for attempt in world.attempts if attempt.ending == "interrupted" for span in attempt.spans]
+    # A retry begins a cancelled step again if no work has followed it, even if it cancels that step before its function runs.
+    for attempt in (each for each in world.attempts if each.ending == "retry"):
+        cancelled = [span for span in attempt.spans if span.outcome == "CancelledError"]
+        stopped += [span for span in cancelled if all(later.began < span.ended for _, later in attempt.work)]
     has_cut_step = any(span.kind == "step" and not isinstance(span.error, Exception | None) and span.has_worked for span in stopped)
     if rows.suspects and not (has_crashed or has_cut_step or has_repeat or has_alert):
         yield "suspected: no attempt was lost or reported, but it has a record"

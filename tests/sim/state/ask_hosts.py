@@ -11,7 +11,7 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
-from coterie.actors.errors import DeadlineExceeded
+from coterie.actors.errors import DeadlineExceeded, HandlerFailed
 from coterie.actors.messages import Publish
 from coterie.actors.runtime import LightFuture
 from coterie.durable.actor import AsyncClusterActor
@@ -49,7 +49,11 @@ class Asker(AsyncClusterActor[list[int]]):
     async def on_start(self) -> None:
         world = self._world
         if not world.healing and world.kernel.chance(0.15 if self._place[1] else 0.7):  # named actors start rarely
-            await self._follow(world.number())
+            try:
+                await self._follow(world.number())
+            except (PlannedError, HandlerFailed):
+                if world.may_fail_start(self._place):
+                    raise
 
     async def on_receive(self, message: int | str) -> int:
         world = self._world

@@ -22,7 +22,7 @@ from coterie.state.codec import decode
 from coterie.state.durable.asks import Asks, Party
 from coterie.state.durable.commands import ChangeKey, Checkpoint, KeyCommit, KeyCommits
 from coterie.state.durable.findings import DEADLOCKED
-from coterie.state.durable.messages import DEADLOCK, DEADLOCK_AFTER_SENDING, Ask, Message, Output, key_in
+from coterie.state.durable.messages import DEADLOCK, DEADLOCK_AFTER_SENDING, Ask, Identity, Message, Output, key_in
 from coterie.state.state import SharedState
 from coterie.state.tables import text_key
 from tests.sim.state.key_lines import LineChecks
@@ -169,8 +169,9 @@ class AskTruth(Truth):
             self._handled.add(value := _value_of(message))
             if value not in self._effects:
                 self._failed.add(value)
-            kernel.seen["messages that end while they wait"] += any(each.seq == message.seq for each in self._edges(place))
-            self._waits[place] = {ask: wait for ask, wait in self._waits[place].items() if wait.seq != message.seq}
+            seq = Identity.of(message).seq  # A message that runs again asks under the number of its first run.
+            kernel.seen["messages that end while they wait"] += any(each.seq == seq for each in self._edges(place))
+            self._waits[place] = {ask: wait for ask, wait in self._waits[place].items() if wait.seq != seq}
         kernel.seen["replies behind a publish"] += bool(step.replies and step.outputs)
         if isinstance(step, KeyCommit) and step.ending:
             self._end_starts(place, 0)
@@ -183,7 +184,7 @@ class AskTruth(Truth):
     def _delete(self, place: Place) -> None:
         """End the first message of a deleted key, if it has stored an ask."""
         mailbox = self._mailboxes[place]
-        if mailbox and any(wait.seq == mailbox[0].seq for wait in self._waits[place].values()):
+        if mailbox and any(wait.seq == Identity.of(mailbox[0]).seq for wait in self._waits[place].values()):
             self._kernel.seen["half-done messages deleted"] += 1
             self._step(place, KeyCommit(place[1], 0, 0, 1, None, {}, []), 1, 0)
 

@@ -90,6 +90,10 @@ class AskWorld(KeyWorld):
         """Return whether an unexpected error of a message would block no caller for ever."""
         return self.patience is not None or all(each.value != value for each in self._with_id)
 
+    def may_fail_start(self, place: Place) -> bool:
+        """Like `may_fail`, since the error of a key's start becomes that of its message."""
+        return self.patience is not None or not place[1] or all(each.callee != place for each in self._with_id)
+
     def _question(self, caller: Place, asker: int, follows: tuple[int, ...]) -> Question:
         kernel = self.kernel
         value = self.number()
