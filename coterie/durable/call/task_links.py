@@ -72,7 +72,7 @@ def failed_gather_of(future: asyncio.Future[Any]) -> asyncio.Future[Any] | None:
 
 
 def is_in_failed_block(task: asyncio.Task[Any], earlier_cancels: int) -> bool:
-    """Return whether a task belongs to a task group whose own block has raised an error.
+    """Return whether a task belongs to a task group whose own block has raised.
 
     Args:
         earlier_cancels: The `cancelling()` of its creator when the task was created. Before Python 3.13, a failed group leaves one.
