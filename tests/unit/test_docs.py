@@ -181,6 +181,7 @@ def test_errors_and_messages_exist(page: Path) -> None:
     theirs = {
         "KillMode",
         "ClassVar",
+        "TaskGroup",
         "ChannelFull",
         "ImproperlyConfigured",
         "InvalidTask",
