@@ -76,7 +76,8 @@ def _dump(model: Any, **options: Any) -> bytes:
             getattr(model, name)  # A commit expires the attributes of a row, and pydantic would leave them out.
     try:
         text: str = model.model_dump_json(by_alias=True, round_trip=True, **options)
-    except ValueError:  # The serializer is only the second choice, because a model may override `model_dump_json`.
+    except ValueError as error:  # The serializer is only the second choice, because a model may override `model_dump_json`.
+        raise_if_interrupted(error)
         return bytes(model.__pydantic_serializer__.to_json(model, by_alias=True, round_trip=True, fallback=_other, **options))
     return str.encode(text)
 

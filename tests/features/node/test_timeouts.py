@@ -76,6 +76,7 @@ def command_lines(group, home, path=()):
         "backup": [str(home / "backup")],
         "join": ["--id", "n2"],
         "leave": ["--id", "n2"],
+        "numbers accept": ["actor", "cart", "3fa9c1d2"],
         "probe": ["ready"],
         "publish": ["orders", "1"],
         "topics retain": ["old", "--records", "1"],
