@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import sys
 import threading
 
 import pytest
@@ -371,6 +372,8 @@ def test_awaiting_a_cancelled_task_of_a_failed_gather_names_the_remedy(story):
 @pytest.mark.parametrize("follows_failed_group", [False, True])
 @pytest.mark.parametrize("cause", ["error", "error after a step", "error of the block", "error and cancel", "race", "timeout"])
 def test_only_an_error_lets_the_next_step_wait_for_the_thread_of_a_cancelled_one(story, cause, follows_failed_group):
+    if cause == "timeout" and follows_failed_group and sys.version_info < (3, 11, 3):
+        pytest.skip("this Python's asyncio.timeout raises CancelledError after a failed task group, also without coterie")
     is_running = threading.Event()
     may_end = threading.Event()
     has_ended = threading.Event()
