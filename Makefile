@@ -4,25 +4,14 @@ VENV := .venv
 BIN := $(VENV)/bin
 SEEDS ?= 2000
 ROUNDS ?= 100
-WORKERS ?= 4
-LOWEST := build/lowest
-NEWEST := build/newest
 COMPOSE := build/compose
 SEAWEEDFS := build/seaweedfs
-# The tests of actors, values, tasks and the mirror that `make newest` chooses from, and the packages that they import.
-NEWEST_TESTS := tests/unit/durable tests/unit/mesh/cache/test_cache_mirror.py tests/unit/sdk tests/unit/taskqueue tests/features/actors tests/features/tasks
-NEWEST_PACKAGES := django freezegun gevent httpx hypothesis numpy pytest pytest-timeout pytest-xdist sqlmodel time-machine
 # Tests that try many seeds or examples run a quarter of them.
 PYTEST := COTERIE_TEST_CAMPAIGNS=short $(BIN)/python -m pytest
 RELEASE := $(BIN)/python -m tools.release
-# `make lowest` runs the quick tests of the code that uses our dependencies directly. `make release` runs all quick tests there.
-LOWEST_TESTS := tests/features $(addprefix tests/unit/,actors/buffer actors/config actors/disk actors/management actors/runtime \
-	actors/test_tracing.py cli durable node/archive node/metrics proto sdk transport)
-# The generated pages depend on the version of click, so only the usual environment compares them.
-NOT_LOWEST := --ignore=tests/unit/test_docs.py
 
 .DEFAULT_GOAL := help
-.PHONY: help install test lint types contracts quick rest alone lowest lowest-install newest newest-install peers integration release long sim chaos chaos-actors chaos-examples chaos-tasks chaos-celery chaos-full chaos-damage chaos-bits chaos-replicas chaos-clients chaos-deploys chaos-archive compose-files seaweedfs containers stress failover calm endurance bench demo wheel package docs reference screenshots proto clean
+.PHONY: help install test lint types contracts quick rest alone peers integration release long sim chaos chaos-actors chaos-examples chaos-tasks chaos-celery chaos-full chaos-damage chaos-bits chaos-replicas chaos-clients chaos-deploys chaos-archive compose-files seaweedfs containers stress failover calm endurance bench demo wheel package docs reference screenshots proto clean
 
 help:
 	@echo "make test       linter, type checker, import contracts and the quick tests (creates the environment first)"
@@ -35,7 +24,7 @@ help:
 	@echo "make reference  regenerate the documentation that comes from the code"
 
 $(BIN)/python:
-	@$(PYTHON) -c 'import sys; sys.exit(0 if sys.version_info >= (3, 11) else "coterie needs Python 3.11 or later, got " + sys.version.split()[0] + ". Choose another one: make PYTHON=python3.12 ...")'
+	@$(PYTHON) -c 'import sys; sys.exit(0 if sys.version_info >= (3, 15) else "coterie needs Python 3.15 or later, got " + sys.version.split()[0] + ". Choose another one: make PYTHON=python3.15 ...")'
 	@$(PYTHON) -m venv $(VENV)
 
 # The demo needs only the product. The packages for development include it.
@@ -74,33 +63,6 @@ rest: install
 
 alone: install
 	$(PYTEST) --level alone
-
-$(LOWEST)/.installed: $(VENV)/.installed tools/lowest.py
-	$(BIN)/python -m tools.lowest $(LOWEST)
-	@touch $@
-
-lowest-install: $(LOWEST)/.installed
-
-lowest: lowest-install
-	@$(LOWEST)/bin/python --version
-	COTERIE_TEST_CAMPAIGNS=short $(LOWEST)/bin/python -m pytest --level quick -n $(WORKERS) --dist worksteal $(NOT_LOWEST) $(LOWEST_TESTS)
-
-$(NEWEST)/.installed: Makefile pyproject.toml tools/newest.py
-	rm -rf $(NEWEST)
-	micromamba create --quiet --yes --prefix $(abspath $(NEWEST)) --override-channels --channel conda-forge python pip
-	$(NEWEST)/bin/python -m tools.newest $(NEWEST_PACKAGES)
-	@touch $@
-
-ifeq ($(shell command -v micromamba),)
-newest newest-install:
-	@echo "skipping the tests on the newest Python; install micromamba to run them"
-else
-newest-install: $(NEWEST)/.installed
-
-newest: newest-install
-	@$(NEWEST)/bin/python --version
-	COTERIE_TEST_CAMPAIGNS=short $(NEWEST)/bin/python -m pytest --level quick -n $(WORKERS) --dist worksteal $(NEWEST_TESTS)
-endif
 
 $(COMPOSE)/bin/docker-compose:
 	micromamba create --quiet --yes --prefix $(abspath $(COMPOSE)) --override-channels --channel conda-forge docker-compose

@@ -26,11 +26,6 @@ from coterie import stored_paths
 
 if sys.platform == "win32":
     raise ImportError("coterie does not run on Windows, because it needs Unix sockets and file locks; use it inside WSL (`wsl --install`)")
-if (3, 12, 0) <= sys.version_info[:3] <= (3, 12, 2):
-    raise ImportError(
-        f"coterie does not run on Python 3.12.{sys.version_info[2]}, which starts no thread after the main thread has ended; "
-        "use Python 3.11, or 3.12.3 or later"
-    )
 
 __version__ = "0.12.0"
 stored_paths.install()

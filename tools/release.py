@@ -145,8 +145,6 @@ PARTS: Final = (
     module("uwsgi", f"pytest -m long -k uwsgi {features('django', 'servers', 'workers')}", uwsgi),
     pytest("upgrades/under-load", UNDER_LOAD, history, workers=1),
     pytest("upgrades/features", f"{UPGRADES} --ignore={UNDER_LOAD}", history, workers=2),
-    Part("versions/lowest", ("make", "lowest", "LOWEST_TESTS=tests")),
-    Part("versions/newest", ("make", "newest"), (MICROMAMBA,)),
     module("mutations", "tools.mutations", cosmic_ray),
     module("demo", "examples.demo"),
     # The simulator is divided by worlds, because only a run of 1,000 seeds or more checks that each kind of event has occurred.

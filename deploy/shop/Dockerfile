@@ -1,10 +1,10 @@
 # Image of the tutorial's shop. Build it in the root of the repository: docker build -f deploy/shop/Dockerfile -t shop .
-FROM python:3.12-slim AS build
+FROM python:3.15-slim AS build
 WORKDIR /source
 COPY . .
 RUN python -m venv /opt/shop && /opt/shop/bin/pip install --no-cache-dir --disable-pip-version-check . fastapi
 
-FROM python:3.12-slim
+FROM python:3.15-slim
 # The base image has no bytecode of the standard library, so each start would compile it.
 RUN python -c "import compileall, sysconfig; compileall.compile_dir(sysconfig.get_path('stdlib'), quiet=2)"
 RUN groupadd --gid 10001 shop \
