@@ -114,7 +114,7 @@ def peaks(directories: list[Path]) -> Iterator[dict[str, float]]:
             for place, directory in enumerate(directories):
                 try:
                     found.update({field: max(most, hosts.mebibytes(pids[place], field)) for field, most in found.items()})
-                except (OSError, IndexError):  # the node restarts
+                except OSError, IndexError:  # the node restarts
                     pids[place] = node_of(directory)
 
     sampler = threading.Thread(target=sample)

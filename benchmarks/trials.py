@@ -80,6 +80,6 @@ def run(system: System, scale: float) -> dict[str, Any]:
         return {"error": f"not done after {error.timeout:g} s\n{said}".strip()}
     try:
         figures: dict[str, Any] = json.loads(done.stdout.splitlines()[-1])
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         return {"error": (done.stderr or done.stdout).strip() or f"ended with {done.returncode} without output"}
     return figures

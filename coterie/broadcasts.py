@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 import weakref
 from collections.abc import AsyncIterator, Callable, Generator, Iterator
-from typing import Any, Final, Generic, Self, TypeVar
+from typing import Any, Final, Self, TypeVar
 
 import pykka
 
@@ -46,7 +46,7 @@ class Broadcasts(Hubs):
         return Listener(self, name, kind, capacity, max_age)
 
 
-class _ListenerBase(Generic[T]):
+class _ListenerBase[T]:
     def __init__(self, hubs: Hubs, name: str, kind: Any, capacity: int, max_age: Duration) -> None:
         self.name = check_broadcast_name(name)
         self._decode: Callable[[bytes], T] = decoder(kind, is_lenient=True)  # A broadcast carries no class.

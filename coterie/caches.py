@@ -6,7 +6,7 @@ A cache may forget any key, but it never returns a value that a finished call ha
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Final, Generic, TypeVar, overload
+from typing import Any, Final, TypeVar, overload
 
 from coterie.actors.errors import InvalidRequest, UndecodablePayload
 from coterie.actors.runtime.arguments import warn_once
@@ -43,7 +43,7 @@ def _listed(keys: Iterable[str]) -> list[str]:
     return list(keys)
 
 
-class _Calls(Generic[T]):
+class _Calls[T]:
     """The base class of `Cache` and `AsyncCache`: checks, encodes and decodes."""
 
     def __init__(self, client: CacheClient, name: str, kind: Any) -> None:
@@ -231,10 +231,7 @@ class AsyncCache(_Calls[T]):
         await self._client.run_async(self._clear(timeout))
 
 
-C = TypeVar("C", bound=_Calls[Any])
-
-
-class Caches(Generic[C]):
+class Caches[C: _Calls[Any]]:
     """The caches of a `Cluster`. Keeps them, because preparing a type takes long."""
 
     def __init__(self, client: CacheClient, made: Callable[[CacheClient, str, Any], C]) -> None:

@@ -83,7 +83,7 @@ class Cache(BaseCache):
         given = self.default_timeout if timeout is None else timeout
         try:
             seconds = given.total_seconds() if isinstance(given, timedelta) else float(given or 0)
-        except (TypeError, ValueError, OverflowError):
+        except TypeError, ValueError, OverflowError:
             seconds = math.nan
         if math.isnan(seconds):
             raise InvalidRequest(f"the cache's timeout is {given!r:.80}; give seconds or a timedelta, or 0 for no expiry")

@@ -14,7 +14,7 @@ import threading
 from collections.abc import Callable
 from functools import partial
 from types import TracebackType
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import pykka
 
@@ -114,10 +114,7 @@ def _confirm(keeper: Ref[Any], item: Any) -> bool:
     return False
 
 
-H = TypeVar("H", bound=_Held)
-
-
-class _Lock(Generic[H]):
+class _Lock[H: _Held]:
     """The base class of `Lock` and `AsyncLock`. Several tasks may share one object."""
 
     def __init__(self, locks: Locks, name: str, wait: Any, ttl: Any) -> None:

@@ -93,7 +93,7 @@ def _line(document: dict[str, Any]) -> str:
     try:
         text = json.dumps(document, ensure_ascii=False, allow_nan=False, default=str)
     # A key that is not a string, a number that JSON does not support, or a circular reference.
-    except (TypeError, ValueError, RecursionError):
+    except TypeError, ValueError, RecursionError:
         text = json.dumps(
             {name: value if isinstance(value, (str, int)) else str(value) for name, value in document.items()}, ensure_ascii=False
         )

@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 import weakref
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, Generic, TypeVar, overload
+from typing import Any, Final, TypeVar, overload
 
 import msgpack
 
@@ -44,7 +44,7 @@ def _revision_of(given: Any) -> int | None:
     return None if given is None else if_valid(whole, given)
 
 
-class _Requests(Generic[T]):
+class _Requests[T]:
     """The base class of `Map` and `AsyncMap`: messages, answers, and the copy."""
 
     def __init__(self, node: Callable[[], Any], name: str, kind: Any, same: dict[Any, Any], copies: Callable[[], MapCopies]) -> None:
@@ -302,10 +302,7 @@ class AsyncMap(_Requests[T]):
         return resolved(self._node().ask(message, block=False))
 
 
-M = TypeVar("M", bound=_Requests[Any])
-
-
-class Maps(Generic[M]):
+class Maps[M: _Requests[Any]]:
     """The maps of a `Cluster`. Each exists once, so that all users share its copy."""
 
     def __init__(self, node: Callable[[], Any], made: Callable[..., M]) -> None:

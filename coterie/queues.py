@@ -237,7 +237,7 @@ class Message:
             return True
         try:
             return bool(self._receiver.ask(Confirm(self._held), timeout=patience))
-        except (pykka.Timeout, pykka.ActorDeadError):
+        except pykka.Timeout, pykka.ActorDeadError:
             return False
 
     def ack(self) -> None:

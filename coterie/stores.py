@@ -16,7 +16,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any, Final, Generic, NamedTuple, TypeVar, cast
+from typing import Any, Final, NamedTuple, TypeVar, cast
 
 import msgpack
 import pykka
@@ -94,7 +94,7 @@ class OpenGroup(NamedTuple):
     changed: datetime
 
 
-class _Requests(Generic[T]):
+class _Requests[T]:
     """The base class of `Store` and `AsyncStore`: messages and answers."""
 
     def __init__(self, node: Callable[[], Link], name: str, kind: Any, budget: int | str) -> None:
@@ -346,7 +346,7 @@ class AsyncStore(_Requests[T]):
         return _result(applied.result)
 
 
-class StoreWatch(Generic[T]):
+class StoreWatch[T]:
     """Follows keys of a store. Create it with `store.watch(keys)`.
 
     One thread calls `get`, and any thread may call `add` and `discard`. A watch needs no closing.
@@ -442,7 +442,7 @@ class StoreWatch(Generic[T]):
         return found
 
 
-class AsyncStoreWatch(Generic[T]):
+class AsyncStoreWatch[T]:
     """A `StoreWatch` for asyncio. Only one task may call `get`."""
 
     def __init__(self, store: AsyncStore[T], keys: Iterable[str], every: bool) -> None:
@@ -472,7 +472,7 @@ class AsyncStoreWatch(Generic[T]):
                 return found
 
 
-class _GroupRequests(NamedTuple, Generic[T]):
+class _GroupRequests[T](NamedTuple):
     """The messages of `Group` and `AsyncGroup`."""
 
     store: _Requests[T]
@@ -497,7 +497,7 @@ class _GroupRequests(NamedTuple, Generic[T]):
         return self.store._read("parts", self.key, first)
 
 
-class Group(Generic[T]):
+class Group[T]:
     """Collects parts from many processes, and gives them to one when all are there.
 
     ```python
@@ -580,7 +580,7 @@ class Group(Generic[T]):
         return parts
 
 
-class AsyncGroup(Generic[T]):
+class AsyncGroup[T]:
     """A group for asyncio, with the methods of `Group` as coroutines."""
 
     def __init__(self, store: AsyncStore[T], key: str, ttl: float | None, closed_ttl: float | None) -> None:
@@ -658,7 +658,7 @@ def _ttl(ttl: Duration | None) -> float | None:
     return None if ttl is None else _parsed("ttl", seconds, ttl)
 
 
-def _parsed(name: str, parse: Callable[[Any], T], value: object) -> T:
+def _parsed[T](name: str, parse: Callable[[Any], T], value: object) -> T:
     try:
         return parse(value)
     except ValueError as error:

@@ -20,7 +20,6 @@ import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 from rich.console import Console
 
@@ -33,7 +32,6 @@ PORTS_PER_NODE = 5
 PRICE = 250  # cents for each order
 CARTS = 30
 
-T = TypeVar("T")
 
 console = Console(highlight=False, markup=False, width=80)
 
@@ -61,7 +59,7 @@ def free_addresses(count: int) -> list[str]:
     raise Failed("too few ports between 10000 and 20000 are free on this machine")
 
 
-def wait_until(condition: Callable[[], T], what: str) -> T:
+def wait_until[T](condition: Callable[[], T], what: str) -> T:
     """Wait until the condition is true, and return its value."""
     deadline = time.monotonic() + TIMEOUT
     while not (value := condition()):

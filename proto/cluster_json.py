@@ -6,15 +6,13 @@ Go's `encoding/json`. We don't use protobuf's own JSON format, because it writes
 
 from __future__ import annotations
 
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
 from coterie.proto.errors import WireError
 from coterie.proto.untrusted import decode_base64, dump_json, encode_base64, json_type, parse_json, parse_protobuf, shown
-
-M = TypeVar("M", bound=Message)
 
 _OMITTED: Final = ("leader", "error")  # fields that are omitted if they are empty
 _MAX_UINT64: Final = (1 << 64) - 1
@@ -28,7 +26,7 @@ def is_json(body: bytes) -> bool:
     return body[:1] == b"{"
 
 
-def read(kind: type[M], body: bytes) -> M:
+def read[M: Message](kind: type[M], body: bytes) -> M:
     """Decode a message from JSON or protobuf. Raises WireError."""
     if is_json(body):
         return read_json(kind, body)
@@ -60,7 +58,7 @@ def _document(field: Any, value: Any) -> Any:
     return dict(value) if _is_map(field) else value
 
 
-def read_json(kind: type[M], body: bytes) -> M:
+def read_json[M: Message](kind: type[M], body: bytes) -> M:
     """Decode a message from JSON.
 
     Raises WireError with the name of the invalid field, and with the values that are valid.
@@ -79,7 +77,7 @@ def parse_object(body: bytes) -> dict[str, Any]:
     return document
 
 
-def from_document(kind: type[M], document: dict[str, Any]) -> M:
+def from_document[M: Message](kind: type[M], document: dict[str, Any]) -> M:
     """Convert a JSON object to a message. Raises WireError."""
     message = kind()
     for field in kind.DESCRIPTOR.fields:

@@ -69,7 +69,7 @@ def decode_command(data: bytes) -> Command:
     if data.__class__ is bytes and data[:1] == _SEVEN_VALUES:
         try:
             return Command(*_WITH_SESSION.decode(data)[1:])
-        except (DecodeError, ValueError):  # it is unusual, but may be valid
+        except DecodeError, ValueError:  # it is unusual, but may be valid
             pass
     return _decode_any(data)
 

@@ -170,7 +170,7 @@ def _opened(layer: Callable[[], bytes]) -> bytes:
         raise WireError(str(error), answerable=True) from error
 
 
-def _read_label(frames: Frames, label: bytes) -> Generator[None, None, None]:
+def _read_label(frames: Frames, label: bytes) -> Generator[None]:
     if (yield from _exactly(frames, 1))[0] != LABEL_TYPE:
         check_label(b"", label)
     size = (yield from _exactly(frames, 1))[0]

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections import deque
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from coterie.proto.errors import TLS_AT_PLAIN_PORT, TLS_RECORD, Stranger, WireError
 from coterie.proto.gomsgpack import Frames
@@ -29,8 +29,6 @@ from coterie.proto.raft_messages import AppendRequest, Request, Response, RpcErr
 MAX_MESSAGE: Final = 64 << 20
 _LAST_RPC: Final = 4
 
-Item = TypeVar("Item")
-
 
 class SnapshotData(NamedTuple):
     """A part of the snapshot that follows a SnapshotRequest.
@@ -43,7 +41,7 @@ class SnapshotData(NamedTuple):
     last: bool
 
 
-class _Decoder(ABC, Generic[Item]):
+class _Decoder[Item](ABC):
     def __init__(self, max_message: int, what: str) -> None:
         self._frames = Frames(max_message, what)
         self._small = min(SMALL, max_message)

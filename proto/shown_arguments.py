@@ -29,7 +29,7 @@ def arguments_document(data: bytes) -> list[Document]:
     """Return each value with its name. Bytes of another format count as one."""
     try:
         return list(_named_values(msgpack.unpackb(data)))
-    except (ValueError, TypeError, AttributeError, msgpack.UnpackException):  # such as the failed task that a hook gets
+    except ValueError, TypeError, AttributeError, msgpack.UnpackException:  # such as the failed task that a hook gets
         return [{"name": "", "data": encode_base64(data)}]
 
 
@@ -50,7 +50,7 @@ def value_document(data: bytes) -> Document:
     try:
         value = json.loads(data.decode())
         json.dumps(value, ensure_ascii=False, allow_nan=False).encode()  # bytes may look like JSON that we can't write, such as NaN
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {"data": encode_base64(data)}
     return {"value": value}
 

@@ -89,7 +89,7 @@ def _columns(bodies: list[bytes]) -> list[tuple[Any, ...]]:
     """
     try:
         _, _, *numbers, data = zip(*map(msgpack.unpackb, bodies), strict=True)
-    except (ValueError, TypeError, OverflowError, msgpack.UnpackException):
+    except ValueError, TypeError, OverflowError, msgpack.UnpackException:
         return []
     valid = all(set(map(type, column)) == {int} and min(column) >= 0 and max(column) < 1 << 63 for column in numbers)
     return [*numbers, data] if valid and set(map(type, data)) == {bytes} else []

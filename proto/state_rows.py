@@ -76,7 +76,7 @@ class RowsDecoder:
         keys, values = fields
         if set(map(type, fields)) != {list} or len(keys) != len(values) or set(map(type, keys + values)) != {bytes}:
             raise WireError("rows of the shared state: a block is malformed")
-        if not all(map(operator.lt, [self._last, *keys], keys)) or max(map(len, keys)) > MAX_KEY:
+        if not all(map(operator.lt, [self._last, *keys], keys, strict=False)) or max(map(len, keys)) > MAX_KEY:
             raise WireError("rows of the shared state: a key is out of order, or too long")
         self._count += len(keys)
         self._last = keys[-1]

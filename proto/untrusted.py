@@ -12,13 +12,11 @@ import json
 import re
 from collections.abc import Iterator
 from itertools import islice
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from google.protobuf.message import DecodeError, Message
 
 from coterie.proto.errors import WireError
-
-M = TypeVar("M", bound=Message)
 
 SLICE: Final = 64 << 10  # bytes to decode in one call
 LONG: Final = 16 << 10  # bytes; longer JSON strings are decoded separately
@@ -202,7 +200,7 @@ def _beginning(value: object) -> object:
     return value
 
 
-def parse_protobuf(kind: type[M], body: bytes) -> M:
+def parse_protobuf[M: Message](kind: type[M], body: bytes) -> M:
     """Decode a protobuf message. Raises WireError."""
     if len(body) > SLICE and _weight(kind.DESCRIPTOR, body, 0, len(body), MAX_FIELDS) > MAX_FIELDS:
         raise WireError(

@@ -149,7 +149,7 @@ def parameters(function: ast.FunctionDef) -> list[str]:
     found = [text for text in found if text != "cls: None = None"]  # it only catches a decorator without parentheses
     if given.vararg or given.kwonlyargs:
         found.append(written(given.vararg, stars="*") if given.vararg else "*")
-    found += map(written, given.kwonlyargs, given.kw_defaults)
+    found += map(written, given.kwonlyargs, given.kw_defaults, strict=False)
     if given.kwarg and given.kwarg.annotation and ast.unparse(given.kwarg.annotation) == "Unpack[RegisterOptions]":
         return [*found, *register_options()]
     return [*found, written(given.kwarg, stars="**")] if given.kwarg else found

@@ -199,7 +199,7 @@ def output_of(folder: Path, *command: str) -> str | None:
     """Return what a command prints, or None if it is missing or fails."""
     try:
         return subprocess.run(command, cwd=folder, capture_output=True, text=True, check=True).stdout.strip()
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return None
 
 

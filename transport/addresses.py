@@ -229,7 +229,7 @@ def _interface_ipv4(probe: socket.socket, interface: str) -> str:
         import fcntl  # only on POSIX
 
         answer = fcntl.ioctl(probe.fileno(), _SIOCGIFADDR, struct.pack("256s", interface.encode()[:15]))
-    except (ImportError, OSError):
+    except ImportError, OSError:
         return ""  # the interface has no IPv4 address
     return socket.inet_ntoa(answer[20:24])
 

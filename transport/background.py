@@ -7,14 +7,12 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable
-from typing import Any, ClassVar, Final, Generic, TypeVar
+from typing import Any, ClassVar, Final
 
 from coterie.transport.quota import Quota
 
 MAX_BYTES: Final = 32 << 20  # of the items in one queue
 LOST_EVERY: Final = 5.0  # minimum seconds between reports of dropped items while the queue is not empty
-
-T = TypeVar("T")
 
 
 class NodeThread(threading.Thread):
@@ -45,7 +43,7 @@ class NodeThread(threading.Thread):
         return {name: cls._ended.pop(name) for name in tuple(cls._ended) if name.startswith(f"{node}/")}
 
 
-class Background(Generic[T]):
+class Background[T]:
     """A bounded queue, and a thread that processes its items.
 
     The first item starts the thread. The thread does not exist in a forked process.

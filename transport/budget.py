@@ -12,11 +12,9 @@ import ipaddress
 import threading
 import time
 from collections.abc import Awaitable, Callable, Generator
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from coterie.transport.limits import Complaints
-
-T = TypeVar("T")
 
 SHARE: Final = 0.5
 SAVED: Final = 2.0  # seconds
@@ -101,7 +99,7 @@ class Meter:
         self._bytes, self._last = 0, now
 
 
-async def metered(work: Awaitable[T], budget: Budget, host: str) -> T:
+async def metered[T](work: Awaitable[T], budget: Budget, host: str) -> T:
     """Await `work`, and charge the processor time that it uses to an address."""
     result: T = await _Steps(work, budget, host)
     return result

@@ -42,7 +42,7 @@ def is_client_only(certificate: bytes) -> bool:
 
     try:
         uses = set(x509.load_der_x509_certificate(certificate).extensions.get_extension_for_class(x509.ExtendedKeyUsage).value)
-    except (ValueError, x509.ExtensionNotFound):
+    except ValueError, x509.ExtensionNotFound:
         return False
     return not uses & {ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE}
 
@@ -69,7 +69,7 @@ def node_ids(certificate: bytes) -> frozenset[str]:
     try:
         extensions = x509.load_der_x509_certificate(certificate).extensions
         names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except (ValueError, x509.ExtensionNotFound):
+    except ValueError, x509.ExtensionNotFound:
         return frozenset()
     found = {name for name in names.get_values_for_type(x509.DNSName) if is_dns_name(name)}
     uris = names.get_values_for_type(x509.UniformResourceIdentifier)

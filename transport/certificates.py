@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import datetime
-from typing import Final, TypeVar
+from typing import Final
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
@@ -19,8 +19,6 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, ObjectIdentifier, PublicK
 from coterie.transport.certificate_ids import is_dns_name, node_ids, node_uri
 from coterie.transport.errors import TlsFileError
 from coterie.transport.tls_settings import Issuer, TlsRole, TlsSettings
-
-_Extension = TypeVar("_Extension", bound=x509.ExtensionType)
 
 # gRPC brings BoringSSL, which supports less than OpenSSL, and reports no reason.
 _GRPC_VERIFIES: Final = frozenset({"RSA", "secp256r1", "secp384r1"})  # in a handshake
@@ -75,7 +73,7 @@ def _missing_uses(settings: TlsSettings, certificate: x509.Certificate, role: Tl
     return [name for use, name in wanted if uses is not None and use not in uses]
 
 
-def _extension(certificate: x509.Certificate, kind: type[_Extension]) -> _Extension | None:
+def _extension[E: x509.ExtensionType](certificate: x509.Certificate, kind: type[E]) -> E | None:
     try:
         return certificate.extensions.get_extension_for_class(kind).value
     except x509.ExtensionNotFound:
@@ -113,7 +111,7 @@ def check_key(settings: TlsSettings, leaf: x509.Certificate, data: bytes) -> Non
         key = load_pem_private_key(data, None)
     except TypeError:
         raise TlsFileError("key", settings.key, "is encrypted: give a key without a passphrase that only this process can read") from None
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         raise TlsFileError("key", settings.key, "contains no private key in PEM ('-----BEGIN PRIVATE KEY-----')") from None
     form = Encoding.DER, PublicFormat.SubjectPublicKeyInfo
     if key.public_key().public_bytes(*form) != leaf.public_key().public_bytes(*form):
@@ -156,7 +154,7 @@ def _flaw_of_issuer(settings: TlsSettings, issuer: x509.Certificate, role: TlsRo
     try:
         constraints = _extension(issuer, x509.BasicConstraints)
         usage = _extension(issuer, x509.KeyUsage)
-    except (ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):  # OpenSSL accepts more than this parser.
+    except ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType:  # OpenSSL accepts more than this parser.
         return ""
     if (constraints is not None and not constraints.ca) or (usage is not None and not usage.key_cert_sign):
         return "may not sign certificates, by its basic constraints or its key usage"
@@ -199,7 +197,7 @@ def _key_type(certificate: x509.Certificate) -> str:
 def _grpc_verifies_signature(certificate: x509.Certificate) -> bool:
     try:
         digest, scheme = certificate.signature_hash_algorithm, certificate.signature_algorithm_parameters
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         return False
     if isinstance(scheme, padding.PSS):
         return isinstance(digest, (hashes.SHA256, hashes.SHA384, hashes.SHA512)) and scheme._salt_length == digest.digest_size
@@ -209,7 +207,7 @@ def _grpc_verifies_signature(certificate: x509.Certificate) -> bool:
 def _issued(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
     try:
         certificate.verify_directly_issued_by(authority)
-    except (ValueError, TypeError, InvalidSignature):  # another authority issued the certificate
+    except ValueError, TypeError, InvalidSignature:  # another authority issued the certificate
         return False
     return True
 

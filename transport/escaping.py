@@ -63,7 +63,7 @@ def escape_record(record: logging.LogRecord) -> bool:
     """Escape the message and the traceback. Returns True, as a filter must."""
     try:
         message = record.getMessage()
-    except (TypeError, ValueError):  # the handler reports arguments that don't fit
+    except TypeError, ValueError:  # the handler reports arguments that don't fit
         return True
     if _UNSAFE.search(message):  # otherwise it keeps its template, by which error trackers group records
         record.msg = escaped(message)

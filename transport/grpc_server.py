@@ -395,7 +395,7 @@ class GrpcServer:
         while True:
             try:
                 request = next(iterator)
-            except (StopIteration, grpc.RpcError):
+            except StopIteration, grpc.RpcError:
                 return
             yield request
             meter.read(len(request))

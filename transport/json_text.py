@@ -33,7 +33,7 @@ def is_canonical(data: bytes) -> bool:
     """
     try:
         return msgspec.json.encode(msgspec.json.decode(data)) == data
-    except (msgspec.DecodeError, ValueError, OverflowError, RecursionError):
+    except msgspec.DecodeError, ValueError, OverflowError, RecursionError:
         return False
 
 

@@ -64,7 +64,7 @@ def lookup() -> Lookup | None:
             try:
                 if os.geteuid() in each("127.0.0.1", client.getsockname()[1], server.getsockname()[1]):
                     return each
-            except (OSError, ValueError, subprocess.SubprocessError):
+            except OSError, ValueError, subprocess.SubprocessError:
                 continue
     return None
 
@@ -81,7 +81,7 @@ def is_other_user(ip: str, port: int, called: int) -> bool:
     try:
         # The kernel lists its sockets in pieces, and may skip one while others come and go.
         users = set(find(ip, port, called)) or set(find(ip, port, called))
-    except (OSError, ValueError, subprocess.SubprocessError):
+    except OSError, ValueError, subprocess.SubprocessError:
         return True
     return not users <= {0, os.geteuid()} if users else is_loopback(ip)
 

@@ -34,7 +34,7 @@ def _is_closed(node_id: str, address: str, tls: Tls | None, grpc: bool) -> bool:
     except DialError as error:
         cause = error.__cause__
         return isinstance(cause, TimeoutError) or (isinstance(cause, OSError) and cause.errno in _BLOCKED)
-    except (AddressError, OSError):
+    except AddressError, OSError:
         return False
     # The port is open. End the connection in order, since the server counts and logs broken ones.
     with sock, contextlib.suppress(OSError):

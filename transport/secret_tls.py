@@ -167,7 +167,7 @@ def _in_memory(pem: bytes) -> Iterator[str]:
     with contextlib.ExitStack() as stack:
         try:
             reading = writing = os.memfd_create("coterie")
-        except (AttributeError, OSError):
+        except AttributeError, OSError:
             reading, writing = os.pipe()
         stack.callback(os.close, reading)
         with io.FileIO(writing, "w", closefd=writing != reading) as file:  # eventlet's `os.fdopen` ignores `closefd`

@@ -157,7 +157,7 @@ class OutStream:
             if not self._queued:
                 try:
                     rest = rest[self._sock.send(rest, socket.MSG_DONTWAIT) :]
-                except (BlockingIOError, InterruptedError):
+                except BlockingIOError, InterruptedError:
                     pass
                 except OSError:
                     self._end()
@@ -208,7 +208,7 @@ class OutStream:
             return
         try:
             taken = self._sock.sendmsg(islice(self._queue, _GATHER), (), socket.MSG_DONTWAIT)
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             return
         except OSError:
             self._end()

@@ -176,7 +176,7 @@ class TlsSession:
                     self.ended = True
             except ssl.SSLWantReadError:
                 pass
-            except (ssl.SSLZeroReturnError, ssl.SSLEOFError):
+            except ssl.SSLZeroReturnError, ssl.SSLEOFError:
                 # An end without a close message is harmless, because the decoders notice incomplete messages.
                 self.ended = True
             return text[0] if len(text) == 1 else b"".join(text), self._outgoing.pending > 0

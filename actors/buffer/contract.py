@@ -16,7 +16,7 @@ from contextlib import AbstractContextManager
 from fnmatch import fnmatchcase
 from functools import lru_cache
 from itertools import islice
-from typing import Final, Generic, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol
 
 import attrs
 
@@ -24,8 +24,6 @@ from coterie.actors.buffer.storage import Row, RowChange, Storage
 from coterie.actors.messages import Retention
 from coterie.proto.command import COMMANDS_TOPIC
 from coterie.proto.record_batch import time_of
-
-T = TypeVar("T")
 
 MAX_TOPIC_BYTES: Final = 255
 MAX_MESSAGE_ID_BYTES: Final = 0xFFFF
@@ -207,7 +205,7 @@ class BufferState:
     reached: Mapping[str, int] | None = None
 
 
-class Anew(Generic[T]):
+class Anew[T]:
     """An iterable that calls `begin` for a new iterator each time it is iterated."""
 
     def __init__(self, begin: Callable[[], Iterator[T]]) -> None:

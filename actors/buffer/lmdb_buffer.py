@@ -293,7 +293,7 @@ class LmdbBuffer(LmdbStore):
             if count != head.blocks:
                 raise ValueError(f"state={head}: got {count} blocks")
             write(partial(self._use_state, channel, new))
-        except (DiskFull, ValueError):
+        except DiskFull, ValueError:
             with suppress(DiskFull):
                 write(partial(self._drop_other_blocks, channel, stored))
             raise

@@ -6,9 +6,7 @@ import re
 from collections import Counter
 from collections.abc import Hashable
 from fnmatch import fnmatchcase
-from typing import Final, Generic, TypeVar
-
-T = TypeVar("T", bound=Hashable)
+from typing import Final
 
 MAX_CACHED: Final = 4096  # The matches of this many topics stay in memory.
 _WILDCARD: Final = re.compile(r"[*?\[\]]")
@@ -19,7 +17,7 @@ def is_literal(pattern: str) -> bool:
     return _WILDCARD.search(pattern) is None
 
 
-class PatternIndex(Generic[T]):
+class PatternIndex[T: Hashable]:
     """Items with a topic pattern, which may have the wildcards `*`, `?` and `[…]`.
 
     The index groups the patterns by their literal start and end. A lookup tries only the groups that fit the topic.

@@ -104,7 +104,7 @@ def _directory_of_tests(replaced: str) -> str:
 def _with_last_ports(config: Config) -> Config:
     try:
         ports = dict(json.loads(Path(config.data_dir, PORTS_FILE).read_bytes()))
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return config
     wanted = {name: (getattr(config, name), ports.get(purpose)) for name, purpose in _PURPOSES.items()}
     changes: dict[str, Any] = {}

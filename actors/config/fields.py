@@ -444,7 +444,7 @@ def parse_keys(value: str) -> tuple[bytes, ...]:
                 key = bytes.fromhex(text)
             else:
                 key = base64.b64decode(text, validate=True)
-        except (binascii.Error, ValueError):
+        except binascii.Error, ValueError:
             raise ValueError(f"key {place} is neither base64 nor hex") from None
         if len(key) not in KEY_SIZES:
             raise ValueError(f"key {place} has {len(key)} bytes")

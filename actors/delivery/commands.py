@@ -54,7 +54,7 @@ MAX_COMMANDS: Final = 1024  # One message to the handler has at most this many c
 REPORT_PAUSE: Final = 0.01  # Reports of the position are this many seconds apart.
 STOP_TIMEOUT: Final = 2.0  # A node that stops waits this many seconds for the handler.
 
-Script = Generator[LightFuture | float | None, None, None]  # `Commands._serve` explains what a script yields.
+Script = Generator[LightFuture | float | None]  # `Commands._serve` explains what a script yields.
 
 
 CommandsMessage = Apply | Traced | AwaitCommands | NewBatches | Stored | Restored | SetHandler | Topology

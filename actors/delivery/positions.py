@@ -225,5 +225,5 @@ def _apply(found: dict[str, dict[str, int]], line: bytes) -> None:
     try:
         change = json.loads(line)
         found.setdefault(change["node"], {}).update(change["cursors"])
-    except (ValueError, KeyError, TypeError, AttributeError):
+    except ValueError, KeyError, TypeError, AttributeError:
         return

@@ -32,7 +32,7 @@ def has_room(size: int) -> bool:
     """Return whether this process can map `size` more bytes."""
     try:
         mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE, prot=mmap.PROT_READ).close()  # Read-only pages don't count as used memory.
-    except (OSError, OverflowError):
+    except OSError, OverflowError:
         return False
     return True
 

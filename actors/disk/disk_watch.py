@@ -82,7 +82,7 @@ class Reserve:
         for name, store in self._stores.items():
             try:
                 self.rooms[name] = self._measure(store, self.rooms.get(name))
-            except (OSError, StorageError):  # The store is being closed, or its directory is missing. The store itself reports that.
+            except OSError, StorageError:  # The store is being closed, or its directory is missing. The store itself reports that.
                 continue
         rooms = self.rooms.values()
         return max((room.level for room in rooms), default=0), min((room.spare for room in rooms), default=1 << 60)

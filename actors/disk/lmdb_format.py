@@ -9,15 +9,13 @@ import struct
 import zlib
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import attrs
 
 from coterie.actors.disk.lmdb_meta import Reach
 from coterie.actors.errors import StorageError
 from coterie.proto.errors import WireError
-
-T = TypeVar("T")
 
 DATA_FILE: Final = "data.mdb"
 COPY_FILE: Final = "data.mdb.compact"  # This file exists while `coterie compact` runs.
@@ -91,7 +89,7 @@ def unseal(key: bytes, value: bytes) -> bytes | None:
     return body if value[:4] == _CRC.pack(zlib.crc32(body, zlib.crc32(key))) else None
 
 
-def unpack_sealed(key: bytes, value: bytes, unpack: Callable[[bytes], T]) -> T:
+def unpack_sealed[T](key: bytes, value: bytes, unpack: Callable[[bytes], T]) -> T:
     """Check and unpack a value. Raises ValueError with the reason if it is damaged."""
     body = unseal(key, value)
     if body is None:

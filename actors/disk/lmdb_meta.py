@@ -138,7 +138,7 @@ class _Pages:
             return f"the meta page of transaction {newer.transaction} is damaged ({error})"
         try:
             hidden = self._latest_freed(older)
-        except (_Unreadable, _CutOff, struct.error):
+        except _Unreadable, _CutOff, struct.error:
             return ""  # LMDB does not use the older meta page.
         return f"the meta page of transaction {hidden} has a wrong transaction number" if hidden > newer.transaction else ""
 

@@ -7,16 +7,14 @@ have many free pages, but no such row. Then a large removal fails for ever, whil
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from coterie.actors.errors import DiskFull
-
-T = TypeVar("T")
 
 SHRINK: Final = 16  # Each attempt removes this many times fewer items than the last. A failed attempt costs two commits.
 
 
-def remove_what_fits(remove: Callable[[int], T], count: int) -> T:
+def remove_what_fits[T](remove: Callable[[int], T], count: int) -> T:
     """Call `remove(count)`, and then with smaller counts while the disk is full.
 
     Raises:

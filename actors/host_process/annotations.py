@@ -2,22 +2,16 @@
 
 from __future__ import annotations
 
+# From 3.14 on, an annotation without quotes may name a class that is defined later, or only for type checkers.
+import annotationlib
 import inspect
-import sys
 from abc import ABC, ABCMeta
 from functools import partial
 from types import GenericAlias, new_class
 from typing import Any, Generic, cast, get_args
 
-# From 3.14 on, an annotation without quotes may name a class that is defined later, or only for type checkers.
-if sys.version_info >= (3, 14):
-    import annotationlib
-
-    written_signature = partial(inspect.signature, annotation_format=annotationlib.Format.FORWARDREF)
-    written_annotations = partial(annotationlib.get_annotations, format=annotationlib.Format.FORWARDREF)
-else:
-    written_signature = inspect.signature
-    written_annotations = inspect.get_annotations
+written_signature = partial(inspect.signature, annotation_format=annotationlib.Format.FORWARDREF)
+written_annotations = partial(annotationlib.get_annotations, format=annotationlib.Format.FORWARDREF)
 
 
 class WithoutABC(ABCMeta):

@@ -10,12 +10,9 @@ import contextlib
 from collections.abc import Iterator
 from contextvars import ContextVar, Token
 from dataclasses import dataclass
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 
-def restore(token: Token[T], raised: type[BaseException] | None) -> None:
+def restore[T](token: Token[T], raised: type[BaseException] | None) -> None:
     """Undo a `set` at the end of a block that may await, unless it was dropped."""
     if raised is not GeneratorExit:
         # Each call of an async actor passes here, and `suppress` is slow.
@@ -25,7 +22,7 @@ def restore(token: Token[T], raised: type[BaseException] | None) -> None:
             pass
 
 
-class Assignment(Generic[T]):
+class Assignment[T]:
     """Gives a variable a value during a `with` block that may await."""
 
     def __init__(self, variable: ContextVar[T], value: T) -> None:
@@ -40,13 +37,13 @@ class Assignment(Generic[T]):
 
 
 @dataclass(slots=True)
-class _Block(Generic[T]):
+class _Block[T]:
     value: T
     outer: _Block[T] | None
     is_dropped: bool = False
 
 
-class BlockVariable(Generic[T]):
+class BlockVariable[T]:
     """A context variable for blocks that never await, but may meet a signal.
 
     If a signal handler raises while such a block begins or ends, only a finalizer ends it. The thread goes on, so the value must expire.

@@ -6,7 +6,6 @@ Only this module touches the frames of another thread, which may return from the
 
 from __future__ import annotations
 
-import gc
 import operator
 import sys
 import threading
@@ -16,9 +15,8 @@ from itertools import takewhile
 from types import FrameType
 from typing import Any, Final
 
-from coterie.actors.host_process import forks, frame_names
+from coterie.actors.host_process import frame_names
 
-_pausing: Final = forks.ProcessLock()  # This lock is held while the garbage collector is paused.
 _TEST_RUNNERS: Final = ("_pytest", "django.test.runner", "unittest.main", "unittest.suite", "unittest.loader")
 
 
@@ -37,7 +35,7 @@ def frames_of(*packages: str) -> Iterator[FrameType]:
 def variables_of(frame: FrameType) -> dict[str, Any]:
     """Return a copy of the variables of a function that runs a whole program.
 
-    Other frames are unsafe. Before Python 3.13, a read releases the values of the previous one, whose finalizers may let a frame return.
+    Other frames are unsafe, since they may return at any time.
     """
     copies: list[dict[str, Any]] = []
     _atomically(partial(copies.extend, map(dict, map(operator.attrgetter("f_locals"), [frame]))))
@@ -61,16 +59,7 @@ def _frames() -> Iterator[FrameType]:
 
 def _atomically(*steps: Callable[[], object]) -> None:
     """Call functions that run no bytecode, so that no other thread runs or forks."""
-    # Python 3.11 collects garbage at any allocation, and finalizers let other threads run. That can deadlock `sys._current_frames`
-    # (CPython's issue 106883), and lets `f_back` and `f_locals` use a frame that is gone.
-    with _pausing():
-        if sys.version_info >= (3, 12) or not gc.isenabled():
-            list(map(operator.call, steps))
-            return
-        try:
-            list(map(operator.call, (gc.disable, *steps, gc.enable)))
-        finally:
-            gc.enable()
+    list(map(operator.call, steps))
 
 
 def in_test_runner() -> bool:

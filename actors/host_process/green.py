@@ -14,11 +14,9 @@ import socket
 import sys
 import threading
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from coterie.actors.host_process.patches import patching
-
-T = TypeVar("T")
 
 
 def patcher() -> str:
@@ -99,7 +97,7 @@ def new_queue() -> queue.SimpleQueue[Any]:
     return queue.SimpleQueue() if patcher() else _queue.SimpleQueue()
 
 
-def take(items: queue.SimpleQueue[T], timeout: float | None) -> T:
+def take[T](items: queue.SimpleQueue[T], timeout: float | None) -> T:
     """Like `items.get(timeout=timeout)`, which can wait for ever on Python 3.11.
 
     The wait can still last until the next item if a signal handler or a second reader uses up its time. A `Bell` has no such flaw.

@@ -455,7 +455,7 @@ def take_reply(on_reply: OnReply, body: bytes) -> None:
     on_reply(reply.id, reply.payload if reply.ok else None, None if reply.ok else from_failure(reply.failure))
 
 
-def _decode(kind: type[M], body: bytes) -> M:
+def _decode[M: Message](kind: type[M], body: bytes) -> M:
     """Decode a reply.
 
     Raises the error that the reply contains, or WireError if it is invalid.

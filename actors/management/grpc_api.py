@@ -39,7 +39,7 @@ CLIENT: Final = "coterie.v1.Client"
 M = TypeVar("M", bound=Message)
 
 
-def decode(kind: type[M], body: bytes, parse: Callable[[type[M], bytes], M] = parse_protobuf) -> M:
+def decode[M: Message](kind: type[M], body: bytes, parse: Callable[[type[M], bytes], M] = parse_protobuf) -> M:
     """Decode a request, by default from protobuf. Raises InvalidRequest."""
     try:
         return parse(kind, body)

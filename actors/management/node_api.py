@@ -10,7 +10,7 @@ import queue
 import threading
 import time
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Final, NamedTuple, NoReturn, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, NoReturn, Protocol
 
 import attrs
 from google.protobuf.message import Message
@@ -39,7 +39,6 @@ MAX_UNSENT: Final = 1 << 16  # A Forward stream may have this many replies that 
 MAX_UNSENT_BYTES: Final = 64 << 20
 PAUSE: Final = 1.0  # The node checks at this interval, in seconds, that the peer of an idle stream is still connected.
 
-M = TypeVar("M", bound=Message)
 Refusal = Callable[[bytes, str | None], str]  # This is the type of `Tls.refusal`.
 Reply = Callable[[int, bytes | None, Exception | None], None]
 # A state is a head (command index, Raft index, number of blocks, bytes) and the blocks.
@@ -221,7 +220,9 @@ def node_service(service: ClusterService, ports: NodePorts, refusal: Refusal | N
     return {"coterie.v1.Node": {name: api.for_nodes(method) if method.role is Role.NODE else method for name, method in methods.items()}}
 
 
-def _unary(request: type[M], reply: Callable[..., Message], work: Callable[[M, Call], Message]) -> Callable[[bytes, Call], bytes]:
+def _unary[M: Message](
+    request: type[M], reply: Callable[..., Message], work: Callable[[M, Call], Message]
+) -> Callable[[bytes, Call], bytes]:
     """Return a gRPC method that calls `work`.
 
     If `work` raises an exception, the reply contains it as a `Failure`.
@@ -325,7 +326,7 @@ class _Node:
             request = decode(node.WarningReport, body)
             self._check_caller(call, request.node_id)
             facts = [Facts(*(getattr(record, name) for name in Facts._fields)) for record in request.records]
-            self._ports.warnings(check_id(request.node_id), list(map(StatusWarning, request.warnings, facts)), request.failed)
+            self._ports.warnings(check_id(request.node_id), list(map(StatusWarning, request.warnings, facts, strict=False)), request.failed)
         return node.WarningsTaken().SerializeToString()
 
     def forward(self, requests: Iterator[bytes], call: Call) -> Iterator[bytes]:

@@ -10,7 +10,7 @@ import functools
 import math
 from collections.abc import Callable, Mapping
 from types import UnionType
-from typing import Any, Final, NamedTuple, TypeVar, get_args, get_origin, get_type_hints
+from typing import Any, Final, NamedTuple, get_args, get_origin, get_type_hints
 
 import attrs
 from google.protobuf.message import Message
@@ -60,7 +60,6 @@ MAX_TOPIC: Final = 255
 MAX_OP: Final = 1024
 
 Document = dict[str, Any]
-T = TypeVar("T")
 
 
 class Operation(NamedTuple):
@@ -219,7 +218,7 @@ def _set_retention(document: Document) -> SetRetention:
     return SetRetention(Retention(check_topic(pattern), records, size, age))
 
 
-def optional(document: Document, field: str, parse: Callable[[Any], T]) -> T | None:
+def optional[T](document: Document, field: str, parse: Callable[[Any], T]) -> T | None:
     """Parse a field, or return None if it is missing. Raises InvalidRequest."""
     try:
         return None if document.get(field) is None else parse(document[field])

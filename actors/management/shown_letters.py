@@ -56,5 +56,5 @@ def decode_letter(seq: int, time: float, data: bytes, headers: dict[str, str] | 
             handler=headers.get(FOR_HANDLER, ""),
             key=headers.get(KEY_HEADER, ""),
         )
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return None

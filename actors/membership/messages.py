@@ -104,7 +104,7 @@ def decode_meta(data: bytes) -> dict[str, str]:
     """
     try:
         document = json.loads(data)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
     if not isinstance(document, dict):
         return {}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal, TypedDict, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypedDict, TypeVar
 
 import attrs
 
@@ -42,7 +42,7 @@ Reply_co = TypeVar("Reply_co", covariant=True)
 _LOCAL = {"local": True}  # This metadata marks a field that `process.codec` does not send.
 
 
-class Request(Generic[Reply_co]):
+class Request[Reply_co]:
     """The base class of what a node accepts. Its parameter is the type of the reply.
 
     Attributes:

@@ -497,7 +497,7 @@ class ClusterStatus:
 def warnings_of(status: ClusterStatus) -> list[StatusWarning]:
     """Return the warnings and the notices of a status."""
     facts = (Facts(*attrs.astuple(record)) for record in status.warning_records)
-    return list(map(StatusWarning, (*status.warnings, *status.notices), facts))
+    return list(map(StatusWarning, (*status.warnings, *status.notices), facts, strict=False))
 
 
 def with_warnings(status: ClusterStatus, warnings: Iterable[StatusWarning]) -> ClusterStatus:

@@ -16,7 +16,7 @@ from concurrent.futures import Future
 from functools import lru_cache, partial
 from importlib import import_module
 from types import TracebackType
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from coterie.actors.host_process import forks
 from coterie.actors.host_process.contexts import restore
@@ -29,7 +29,6 @@ from coterie.transport.logs import Log
 
 LOG: Final = Log("coterie.functions")
 
-T = TypeVar("T")
 
 QUERY_THREADS: Final = "query_threads"  # This is a key of `settings.COTERIE`.
 DEFAULT_QUERY_THREADS: Final = 8
@@ -148,12 +147,12 @@ class CoroutineConnections:
             self._backends.leave()
 
 
-def like_a_request(awaitable: Awaitable[T], kind: str = "") -> Awaitable[T]:
+def like_a_request[T](awaitable: Awaitable[T], kind: str = "") -> Awaitable[T]:
     """Do for a coroutine what `FreshConnections` does for a plain function."""
     return _like_a_request(awaitable, kind) if "django.conf" in sys.modules else awaitable
 
 
-async def _like_a_request(awaitable: Awaitable[T], kind: str) -> T:
+async def _like_a_request[T](awaitable: Awaitable[T], kind: str) -> T:
     with CoroutineConnections(kind):
         return await awaitable
 

@@ -123,7 +123,7 @@ class QuorumChange:
             core.change(step, None, now)
         except refusals.NotLeading as refusal:
             return not_leader(refusal.leader)
-        except (refusals.ChangeInProgress, refusals.NoEntryInTerm, refusals.NotCaughtUp, refusals.TransferInProgress):
+        except refusals.ChangeInProgress, refusals.NoEntryInTerm, refusals.NotCaughtUp, refusals.TransferInProgress:
             return None
         except refusals.LastVoter:
             return NoQuorum(f"id={self.id!r}: this is the only voter, and a cluster needs at least one; let another node join first")

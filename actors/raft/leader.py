@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from coterie.actors.raft import doubt
 from coterie.actors.raft.node import Node, Progress, ProgressState, RaftRole, Transfer
@@ -45,7 +45,6 @@ HANG_PATIENCE: Final = 5.0  # After this many seconds without an answer, a voter
 NEVER: Final = float("-inf")
 
 Shared = dict[tuple[int, int], tuple[tuple[LogEntry, ...], int]]
-Reached = TypeVar("Reached", int, float)
 
 
 def become_leader(node: Node) -> None:
@@ -430,7 +429,7 @@ def _counted_match(progress: Progress) -> int:
     return 0 if progress.doubt else progress.match
 
 
-def of_quorum(node: Node, own: Reached, reached: Callable[[Progress], Reached], least: Reached) -> Reached:
+def of_quorum[Reached: (int, float)](node: Node, own: Reached, reached: Callable[[Progress], Reached], least: Reached) -> Reached:
     """Return the highest value that a quorum of the voters has reached.
 
     Args:

@@ -249,7 +249,7 @@ def _entries(view: LmdbView, table: str) -> tuple[dict[int, LogEntry], int, bool
             if isinstance(entry, LogEntry):
                 found[entry.index] = entry
         return found, last, count == view.count(table)
-    except (StorageError, struct.error):
+    except StorageError, struct.error:
         return found, last, False
 
 

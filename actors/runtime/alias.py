@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Generic, TypeVar
 
-T = TypeVar("T")
-
-
-class Alias(Generic[T]):
+class Alias[T]:
     """A second name for an attribute.
 
     Unlike a property, it has no `__set__`. So an assignment hides the alias, and leaves the original alone.

@@ -11,9 +11,7 @@ import operator
 import os
 import re
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
-
-T = TypeVar("T")
+from typing import Any, Final
 
 MAX_TEXT: Final = 200  # A number with its units has at most this many characters.
 
@@ -24,7 +22,7 @@ _QUOTES: Final = ('""', "''", "“”", "‘’")  # Word processors and macOS r
 _SEPARATORS: Final = re.compile(r"[,;\s]+")
 
 
-def plain(value: T) -> T:
+def plain[T](value: T) -> T:
     """Return the text of a subclass of `str`, and any other value unchanged."""
     if value.__class__ is str or not isinstance(value, str):
         return value

@@ -59,7 +59,7 @@ def seconds(value: Any) -> float:
 def _float(value: Any) -> float:
     try:
         return float(value)
-    except (TypeError, OverflowError):
+    except TypeError, OverflowError:
         raise ValueError(_VALID) from None
 
 

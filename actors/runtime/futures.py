@@ -19,7 +19,7 @@ from coterie.transport.interruptions import is_interruption, raise_if_interrupte
 from coterie.transport.logs import Log
 
 if TYPE_CHECKING:
-    from typing_extensions import TypeVar
+    from typing import TypeVar
 
     T = TypeVar("T", default=Any)
 else:

@@ -53,7 +53,7 @@ def has_ended(directory: Path | None, process: str) -> bool:
     try:
         with (directory / FOLDER / process).open("rb") as file:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     return True
 
@@ -80,7 +80,7 @@ def has_begun(directory: Path | None, process: str, task_id: str, token: int) ->
         return False
     try:
         return _mark(task_id, token) in (directory / FOLDER / process).read_bytes()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

@@ -13,7 +13,6 @@ from typing import Final, Protocol, TypeVar
 
 from coterie.actors.runtime.long_waits import LONG_WAIT, Notify, notifier
 
-T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
 
@@ -101,7 +100,7 @@ class _Resolvable(Protocol[T_co]):
     def get(self, *, timeout: float | None = None) -> T_co: ...
 
 
-async def resolved(future: _Resolvable[T]) -> T:
+async def resolved[T](future: _Resolvable[T]) -> T:
     """Await a `LightFuture`, and return its result.
 
     If the caller is cancelled, the request may still take effect.

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import kombu.exceptions
 
 from coterie.actors.host_process.contexts import BlockVariable
 from coterie.celery import continuing, outages, policies
 from coterie.queues import Pipeline
-
-T = TypeVar("T")
 
 
 class _Shared:
@@ -59,7 +57,7 @@ def _sharing(connection: Any) -> Iterator[_Shared]:
         shared.connection = None  # for threads that have inherited the context
 
 
-def send_group(send: Callable[[], Iterable[T]], producer: Any) -> list[T]:
+def send_group[T](send: Callable[[], Iterable[T]], producer: Any) -> list[T]:
     """Return the results of `send` when all messages of `producer` are stored."""
     outer = _current.get()
     if outer is not None and outer.connection is producer.connection:  # the outer group waits for these too

@@ -263,7 +263,7 @@ def _briefly(call: Callable[[], object]) -> bool:
     """Return whether a call to the cluster succeeds soon. If not, it may go on."""
     try:
         run_in_thread("coterie/beat", call).get(timeout=CLOSE_PATIENCE)
-    except (CoterieError, pykka.Timeout, pykka.ActorDeadError):
+    except CoterieError, pykka.Timeout, pykka.ActorDeadError:
         return False
     return True
 

@@ -14,7 +14,7 @@ import sys
 import time
 from collections.abc import Callable
 from types import FrameType
-from typing import Final, TypeVar
+from typing import Final
 
 from celery import current_app, signals
 
@@ -24,8 +24,6 @@ from coterie.celery import stopping, time_limits
 from coterie.celery.process import UNAVAILABLE
 from coterie.sdk.accepted import awaiting_outcomes
 from coterie.state import work_origin
-
-T = TypeVar("T")
 
 LOG: Final = logging.getLogger("coterie.celery")
 FIRST_PAUSE: Final = 0.05  # seconds before the second attempt. The pause then doubles
@@ -115,7 +113,7 @@ def _module(frame: FrameType) -> str:
     return str(frame.f_globals.get("__name__"))
 
 
-def call(write: Callable[[], T], otherwise: Callable[[Callable[[], T]], T] | None = None, *, of_state: bool = False) -> T:
+def call[T](write: Callable[[], T], otherwise: Callable[[Callable[[], T]], T] | None = None, *, of_state: bool = False) -> T:
     """Call `write`. If accepted work needs it, repeat it until the cluster takes it.
 
     Args:
@@ -131,7 +129,7 @@ def call(write: Callable[[], T], otherwise: Callable[[Callable[[], T]], T] | Non
     return _continue(write, occasion)
 
 
-def before_task(write: Callable[[], T]) -> T:
+def before_task[T](write: Callable[[], T]) -> T:
     """Like `call`, for a write without which a task's function can't begin.
 
     Once the worker stops, it raises the error of the next attempt that fails.
@@ -144,7 +142,7 @@ def is_outside_function() -> bool:
     return _has_worker() and _occasion() is _Occasion.OUTCOME
 
 
-def _continue(write: Callable[[], T], occasion: _Occasion) -> T:
+def _continue[T](write: Callable[[], T], occasion: _Occasion) -> T:
     shields = occasion in _OUTSIDE_FUNCTION and not work_origin.continues()  # a chord's callback is sent inside another write
     with (
         time_limits.suspended() if shields else contextlib.nullcontext(),
@@ -154,7 +152,7 @@ def _continue(write: Callable[[], T], occasion: _Occasion) -> T:
         return _until_taken(write, occasion)
 
 
-def _until_taken(write: Callable[[], T], occasion: _Occasion) -> T:
+def _until_taken[T](write: Callable[[], T], occasion: _Occasion) -> T:
     passing: tuple[type[BaseException], ...] = (*UNAVAILABLE, *time_limits.errors()) if occasion in _OUTSIDE_FUNCTION else UNAVAILABLE
     pause = 0.0
     warned_at = -math.inf

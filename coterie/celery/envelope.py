@@ -91,7 +91,7 @@ class Outgoing:
         """Return the priority in coterie's order."""
         try:
             priority = max(0, int(self._properties.get("priority") or 0))
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             return 0
         return min(priority, MAX_PRIORITY) if highest_first else -min(priority, REDIS_PRIORITIES)
 
@@ -103,7 +103,7 @@ class Outgoing:
         try:
             moment = datetime.fromisoformat(eta)
             return None if moment.utcoffset() is None else moment - EARLY
-        except (TypeError, ValueError, OverflowError):
+        except TypeError, ValueError, OverflowError:
             return None
 
     @property
@@ -156,7 +156,7 @@ def as_on_redis(data: bytes) -> bytes:
         content_type, content_encoding, exchange, routing_key, headers, properties = json.loads(line)
         info = {"exchange": exchange, "routing_key": routing_key}
         properties |= {"delivery_info": info, "body_encoding": "base64", "delivery_tag": str(tag)}
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return data
     content = {"body": base64.b64encode(body).decode(), "content-encoding": content_encoding, "content-type": content_type}
     text: str = json.dumps({**content, "headers": headers, "properties": properties})

@@ -124,7 +124,7 @@ def _message(item: bytes | None) -> dict[str, Any] | None:
     try:
         message: dict[str, Any] = json.loads(item or b"")
         is_valid = "body" in message and isinstance(message["headers"], dict) and isinstance(message["properties"]["delivery_info"], dict)
-    except (ValueError, LookupError, TypeError, RecursionError):
+    except ValueError, LookupError, TypeError, RecursionError:
         return None
     return message if is_valid else None
 

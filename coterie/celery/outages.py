@@ -10,7 +10,7 @@ import logging
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from kombu.exceptions import OperationalError
 
@@ -21,8 +21,6 @@ from coterie.queues import Queues
 from coterie.sdk.link import Link
 from coterie.sdk.link.connector import Writer, in_task
 from coterie.state.tasks.commands import CELERY
-
-T = TypeVar("T")
 
 LOG: Final = logging.getLogger("coterie.celery")
 
@@ -53,17 +51,17 @@ def start(wait: float | None = None) -> None:
     connector_of(process.cluster()).connect_for_write(_WRITER, wait)
 
 
-def call(function: Callable[[], T]) -> T:
+def call[T](function: Callable[[], T]) -> T:
     """Call a function that needs the cluster. In an outage, raise NoQuorum instead."""
     return connector_of(process.cluster()).write(function, _WRITER)
 
 
-def send(function: Callable[[], T]) -> T:
+def send[T](function: Callable[[], T]) -> T:
     """Like `call`, as one of kombu's attempts."""
     return _attempt(partial(call, function))
 
 
-def prepare(function: Callable[[], T]) -> T:
+def prepare[T](function: Callable[[], T]) -> T:
     """Like `send`, for a step of a worker's start. A worker waits until it must stop."""
     if not stopping.in_worker() or in_task():
         return send(function)
@@ -71,7 +69,7 @@ def prepare(function: Callable[[], T]) -> T:
     return _attempt(partial(stopping.call, partial(call, function) if policy is not None and policy.publishes else function))
 
 
-def connect(function: Callable[[], T]) -> T:
+def connect[T](function: Callable[[], T]) -> T:
     """Like `prepare`. Once the link exists, it succeeds in an outage, as events need."""
     if stopping.in_worker():
         return prepare(function)
@@ -88,7 +86,7 @@ def raising(kind: type[Exception] = OperationalError) -> Iterator[None]:
         raise kind(str(error)) from error
 
 
-def _attempt(function: Callable[[], T]) -> T:
+def _attempt[T](function: Callable[[], T]) -> T:
     """After a failure, end the default retries in an outage, or else make the pause."""
     try:
         return function()

@@ -89,7 +89,7 @@ def _seconds(limit: Any) -> float:
     """Return a time limit as kombu's timer reads it, which also takes text."""
     try:
         return float(limit) or math.inf
-    except (TypeError, ValueError):  # it has none, or its pool decides what that means
+    except TypeError, ValueError:  # it has none, or its pool decides what that means
         return math.inf
 
 

@@ -12,7 +12,7 @@ import signal
 import sys
 from collections.abc import Callable
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import pykka
 from celery import signals
@@ -20,8 +20,6 @@ from celery import signals
 from coterie.actors.errors import Unreachable
 from coterie.actors.runtime import LightFuture, run_in_thread
 from coterie.celery import pool_file
-
-T = TypeVar("T")
 
 PATIENCE: Final = 1.0  # seconds between two checks. So a call that begins during the shutdown has that long
 
@@ -54,7 +52,7 @@ def _on_signal(how: str = "", **_: object) -> None:
 signals.worker_shutting_down.connect(_on_signal)
 
 
-def call(function: Callable[[], T]) -> T:
+def call[T](function: Callable[[], T]) -> T:
     """Return the function's result. Raises Unreachable if the worker stops first."""
     outcome: LightFuture[T] = run_in_thread("coterie/celery", partial(contextvars.copy_context().run, function))
     while True:

@@ -265,7 +265,7 @@ def _run(command: click.Command, arguments: list[str], name: str) -> int:
         return _print_error(f"{error.format_message()} See '{where} --help'.", FAILED)
     except click.ClickException as error:
         return _print_error(error.format_message(), error.exit_code)
-    except (click.Abort, KeyboardInterrupt):
+    except click.Abort, KeyboardInterrupt:
         return _print_error("interrupted", 130)
     except BrokenPipeError:
         # The reader has closed the output. Without `dup2`, Python would fail again when it flushes the output at exit.

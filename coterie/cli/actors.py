@@ -11,7 +11,7 @@ import sys
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -31,7 +31,6 @@ from coterie.transport.state_json import state_as_json, state_from_json
 if TYPE_CHECKING:  # the commands import it themselves, since it would slow down all others
     from coterie.node.operations.actor_calls import Call, Calls
 
-T = TypeVar("T")
 
 MAX_STATE: Final = 1 << 20  # as in `actors.state.actors.commands`, whose import would slow down every command
 NAME: Final = click.argument("name")
@@ -682,12 +681,12 @@ def _progress(what: str) -> Iterator[Callable[[int, int], None]]:
     try:
         with Progress(logs=True) as tell:
             yield partial(tell, what)
-    except (KeyboardInterrupt, NoAnswer):
+    except KeyboardInterrupt, NoAnswer:
         print_note("the work so far is stored; repeat the command for the rest")
         raise
 
 
-def _run(target: Target, name: str, calls: Calls[T], steps: str = "") -> T:
+def _run[T](target: Target, name: str, calls: Calls[T], steps: str = "") -> T:
     """Make the calls of a command over HTTP. With `steps`, the progress counts them."""
     from coterie.actors.errors import CoterieError, Unreachable
     from coterie.node.operations import actor_calls

@@ -9,7 +9,7 @@ import json
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import click
 
@@ -41,8 +41,6 @@ from coterie.cli.output import (
 from coterie.proto import warning_kinds
 from coterie.proto.formats import OLDEST_PEER
 from coterie.proto.versions import release_of, unsupported
-
-T = TypeVar("T")
 
 # The kinds of errors after which the same request may succeed later.
 RETRYABLE: Final = ("NoQuorum", "NotLeader", "Unreachable", "Indeterminate", "DeadlineExceeded")
@@ -90,7 +88,7 @@ def status(choice: Choice, output: str | None, watch: str | None, count: int | N
     exit_with(status_code(document, work=False))
 
 
-def _wait_for(wait: str, ask: Callable[[], T], is_good: Callable[[T], bool]) -> T:
+def _wait_for[T](wait: str, ask: Callable[[], T], is_good: Callable[[T], bool]) -> T:
     """Ask until the answer is good, or the time is over. Returns the last answer."""
     until = time.monotonic() + parse_duration("--wait", wait, zero=True)
     while time.monotonic() < until:

@@ -178,7 +178,7 @@ def output_closed() -> bool:
         poll = select.poll()
         poll.register(sys.stdout, 0)  # errors are always reported
         return bool(poll.poll(0))
-    except (io.UnsupportedOperation, OSError):  # not a file, for example in a test
+    except io.UnsupportedOperation, OSError:  # not a file, for example in a test
         return False
 
 
@@ -188,7 +188,7 @@ def warnings_in(status: Document) -> list[StatusWarning]:
     facts = [Facts(*(record[key] for key in keys)) for record in status.get("WarningRecords") or ()]
     texts = [*(status.get("Warnings") or ()), *(status.get("Notices") or ())]
     # A node of go-cluster sends only the texts.
-    return list(map(StatusWarning, texts, facts or [Facts("", CLUSTER, WARNING, text) for text in texts]))
+    return list(map(StatusWarning, texts, facts or [Facts("", CLUSTER, WARNING, text) for text in texts], strict=False))
 
 
 def staleness(status: Document) -> str:

@@ -257,7 +257,7 @@ def _is_ready(node: Any, manager: ServiceManager, age: float) -> bool:
     """
     try:
         reason = node.ask(GetReadiness(), timeout=CHECK_INTERVAL)
-    except (pykka.Timeout, pykka.ActorDeadError, CoterieError):  # `_failure` finds the reason
+    except pykka.Timeout, pykka.ActorDeadError, CoterieError:  # `_failure` finds the reason
         return False
     if reason and (reason != NO_LEADER or age < LEADERLESS_START):
         manager.extend_start(reason, START_EXTENSION)

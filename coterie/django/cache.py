@@ -133,7 +133,7 @@ class Cache(BaseCache):
         client = _client()
         try:
             return client.run_optional(call) if is_optional else client.run(call(client))
-        except (InvalidRequest, PayloadTooLarge, ConfigError):  # mistakes, which no outage explains
+        except InvalidRequest, PayloadTooLarge, ConfigError:  # mistakes, which no outage explains
             raise
         except (CoterieError, pykka.ActorDeadError) as error:
             if isinstance(error, VersionMismatch) and while_off is not _RAISE:

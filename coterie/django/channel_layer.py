@@ -258,7 +258,7 @@ class _Process:
                 waiting.set()
             elif kind == FLUSH and subject != self.token:
                 self.flush()
-        except (ValueError, TypeError, IndexError, AttributeError):  # it would end the connection to the node
+        except ValueError, TypeError, IndexError, AttributeError:  # it would end the connection to the node
             self.hub.dropped(1)
         self.sweep()
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import functools
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from asgiref.sync import sync_to_async
 from django.conf import settings
@@ -23,8 +23,6 @@ from coterie.django.options import ON_COMMIT, switch
 if TYPE_CHECKING:
     from coterie.durable.caller.deferred_tells import HeldTell
     from coterie.taskqueue.tasks.deferred import Deferred
-
-T = TypeVar("T")
 
 
 def install() -> None:
@@ -47,7 +45,7 @@ def of_project() -> bool:
     return switch(ON_COMMIT)
 
 
-async def _in_thread(on_commit: bool | None, defer: Callable[[], T]) -> T:
+async def _in_thread[T](on_commit: bool | None, defer: Callable[[], T]) -> T:
     """Call `defer` in the thread that has the connections of a coroutine."""
     return await sync_to_async(defer)() if settings.configured and (on_commit or (on_commit is None and of_project())) else defer()
 

@@ -200,7 +200,7 @@ class ClassHost(HandlerActor):
                 yield from self._register()
             yield from self._check_numbers()
             yield from self._take_turns()
-        except (_Leaving, pykka.ActorDeadError):
+        except _Leaving, pykka.ActorDeadError:
             self._answer(pykka.ActorDeadError(f"the registration of the actor {self.handler_name!r} has ended"))
         except CoterieError as error:
             if self.registered.done:

@@ -382,7 +382,7 @@ class _StillLeads:
             return self._leadership.term
         try:
             point: ReadPoint = self._raft.ask(ReadIndex(self._by_lease), timeout=CONFIRM_PATIENCE)
-        except (pykka.Timeout, pykka.ActorDeadError):
+        except pykka.Timeout, pykka.ActorDeadError:
             raise NotLeader() from None
         return point.leadership.term
 

@@ -6,13 +6,12 @@ import asyncio
 import contextlib
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator
-from typing import Generic, Protocol, Self, TypeVar
+from typing import Protocol, Self, TypeVar
 
 from coterie.actors.runtime.wakeups import resolved as resolved
 from coterie.actors.runtime.wakeups import waker as waker
 from coterie.actors.runtime.wakeups import waking_together as waking_together
 
-T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
 
@@ -29,7 +28,7 @@ class Stream(Protocol[T_co]):
     def close(self) -> None: ...
 
 
-class AsyncStream(AsyncIterator[T], Generic[T]):
+class AsyncStream[T](AsyncIterator[T]):
     """A stream as an async iterator.
 
     It opens when you request the first item, or when you `await` it. At the end, call `close()`, or use `async with`.

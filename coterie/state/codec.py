@@ -161,7 +161,7 @@ def _decode_usual(data: bytes) -> PutKey | None:
     """Decode and check the most frequent command in one step, or return None."""
     try:
         return tuple.__new__(PutKey, _USUAL.decode(data)[1:])
-    except (msgspec.DecodeError, ValueError):
+    except msgspec.DecodeError, ValueError:
         return None
 
 
@@ -177,7 +177,7 @@ def _decode_for_tasks(op: str, data: bytes) -> Command | None:
     """Like `_decode_usual`, for the two commands that each task costs."""
     try:
         values = _USUAL_FOR_TASKS[op].decode(data)
-    except (msgspec.DecodeError, ValueError):
+    except msgspec.DecodeError, ValueError:
         return None
     command: Command = tuple.__new__(kind := OPS[op], values[1:] + _APPENDED[kind])
     return command
@@ -191,7 +191,7 @@ def _encode_usual(command: Enqueue | EndAttempt) -> tuple[str, bytes] | None:
     try:
         data = pack((FORMAT, *command[: FIELDS_IN_5[kind]]))
         _USUAL_FOR_TASKS[op := _NAMES[kind]].decode(data)
-    except (msgspec.DecodeError, ValueError, TypeError, OverflowError):
+    except msgspec.DecodeError, ValueError, TypeError, OverflowError:
         return None
     return op, data
 
@@ -207,7 +207,7 @@ def _decode_labelled(data: bytes) -> Enqueue | None:
     """Like `_decode_usual`, for a task of Django or Celery without options."""
     try:
         return tuple.__new__(Enqueue, (*_LABELLED.decode(data)[1:], NEW))
-    except (msgspec.DecodeError, ValueError):
+    except msgspec.DecodeError, ValueError:
         return None
 
 
@@ -216,6 +216,6 @@ def _encode_labelled(command: Enqueue) -> tuple[str, bytes] | None:
         return None
     try:
         data = pack((FORMAT, *command[:-1]))
-    except (ValueError, TypeError, OverflowError):
+    except ValueError, TypeError, OverflowError:
         return None
     return None if _decode_labelled(data) is None else ("enqueue", data)

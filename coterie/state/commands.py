@@ -5,7 +5,7 @@ The lists of commands at the end derive from all declarations. `codec` encodes c
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -343,7 +343,7 @@ class SkipTo(NamedTuple):
     revision: int
 
 
-Command: TypeAlias = NamedTuple  # of a class with `declare`
+Command = NamedTuple  # of a class with `declare`
 
 # These derive from the declarations, so declare no command below this line.
 OPS: Final = {each.op: kind for kind, each in DECLARED.items()}

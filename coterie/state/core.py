@@ -595,7 +595,7 @@ def _leaves(data: bytes) -> bool:
     """Return whether a `Work` is that of a process that stops."""
     try:
         command = decode("work", data)
-    except (InvalidRequest, UnknownCommand):
+    except InvalidRequest, UnknownCommand:
         return False
     return isinstance(command, Work) and command.slots == LEAVING
 

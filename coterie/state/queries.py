@@ -160,7 +160,7 @@ def is_bulk(state: SharedState, op: str, data: bytes) -> bool:
         return False
     try:
         entries = state.maps.get(msgpack.unpackb(data)[0], {})
-    except (ValueError, TypeError, LookupError, msgpack.UnpackException):
+    except ValueError, TypeError, LookupError, msgpack.UnpackException:
         return False  # `answer` explains it
     return len(entries) > FEW or sum(len(entry.value) for entry in entries.values()) > FEW_BYTES
 

@@ -11,11 +11,9 @@ from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
 from enum import Enum, auto
 from functools import cached_property
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import msgspec
-
-V = TypeVar("V")
 
 DIGEST_BYTES: Final = 16  # of a `text_key`
 KINDS: Final[dict[bytes, Kind[Any]]] = {}  # by letter
@@ -43,7 +41,7 @@ REBUILT: Final = Rebuilt()
 
 
 @dataclass(frozen=True, eq=False)
-class Kind(Generic[V]):
+class Kind[V]:
     """Declares a table, or one for each name. See docs/internals/formats.md.
 
     Raises:

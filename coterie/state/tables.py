@@ -12,7 +12,7 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from hashlib import blake2b
 from itertools import chain, islice
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 from zlib import crc32
 
 import msgspec
@@ -56,7 +56,7 @@ class BrokenReference(StorageError):
     """A row is missing to which another row or a count refers: damage, or a bug."""
 
 
-class Table(Generic[V]):
+class Table[V]:
     """Values in the order of their keys.
 
     The caller knows whether a key is present, so a change reads no disk. Don't change a table while you iterate over it.

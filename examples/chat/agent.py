@@ -110,7 +110,7 @@ class Conversation(AsyncClusterActor[int]):
             try:
                 node = self.node.using(give_up_after=PATIENCE)
                 outcome = "Approved. " + await node.step("pay", model.pay, payment.to, payment.euros, idempotency_key=exchange_id)
-            except (GaveUp, CallCancelled):
+            except GaveUp, CallCancelled:
                 outcome = f"Approved. The payment {exchange_id} may have been made. Ask the bank before paying again."
         await self._answer(message_id, outcome, is_outcome=True)  # stores the outcome, even if the model fails
 

@@ -116,7 +116,7 @@ async def events(key: str, cursor: str | None) -> AsyncIterator[str]:
             while (left := end - time.monotonic()) > 0:
                 row = await follower.get(timeout=left)
                 yield f"id: {row.cursor}\ndata: {json.dumps(asdict(row.value))}\n\n"
-        except (RowsReset, InvalidRequest):  # the cursor is outdated or wrong, and an empty id makes the browser forget it
+        except RowsReset, InvalidRequest:  # the cursor is outdated or wrong, and an empty id makes the browser forget it
             yield "id:\nevent: reset\ndata: null\n\n"
 
 

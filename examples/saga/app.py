@@ -66,7 +66,7 @@ class Order(ClusterActor[Progress]):
                 self.node.using(give_up_after=patience).step("ship", courier.ship, self.key, article)
                 return "shipped"
             self.node.refuse_cancel()  # No cancel may interrupt the refund.
-        except (GaveUp, CallCancelled):
+        except GaveUp, CallCancelled:
             # Each later attempt gets here too, and no cancel interrupts the refund.
             # The courier's answer may have been lost, so only the courier knows whether the parcel has left.
             if not self.node.step("revoke", courier.revoke, self.key):

@@ -86,7 +86,7 @@ def test_the_simulator_finds_planted_bugs_of_publishing(target, name, bug):
         for seed in range(1000, 1060):
             try:
                 run(seed, 3, Publishing)
-            except (InvariantViolated, AssertionError, ValueError, KeyError):  # KeyError: the bug requests compacted entries
+            except InvariantViolated, AssertionError, ValueError, KeyError:  # KeyError: the bug requests compacted entries
                 return
     pytest.fail(f"{bug.__name__} was not found")
 
@@ -143,6 +143,6 @@ def test_the_simulator_finds_planted_bugs_of_acks_all(target, name, bug):
         for seed in range(2000, 2060):
             try:
                 run(seed, 3, AllAcked)
-            except (InvariantViolated, AssertionError):
+            except InvariantViolated, AssertionError:
                 return
     pytest.fail(f"{bug.__name__} was not found")

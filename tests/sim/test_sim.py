@@ -51,7 +51,7 @@ def test_scenarios_or_the_simulator_find_each_planted_bug(bug: str) -> None:
         for seed in range(SEEDS_FOR_A_BUG):
             try:
                 run(seed)
-            except (InvariantViolated, AssertionError):
+            except InvariantViolated, AssertionError:
                 return
     pytest.fail(f"{bug} was not found in {SEEDS_FOR_A_BUG} seeds")
 
@@ -60,7 +60,7 @@ def _differs(path: Path) -> bool:
     """Return whether a scenario's output differs from its file."""
     try:
         return any(output != list(step.expected) for step, output in play(path))
-    except (AssertionError, ValueError, KeyError):
+    except AssertionError, ValueError, KeyError:
         return True
 
 

@@ -6,16 +6,14 @@ import contextlib
 import inspect
 import time
 from collections.abc import Callable
-from typing import Final, TypeVar
-
-T = TypeVar("T")
+from typing import Final
 
 TIMEOUT: Final = 30.0  # seconds; only a failing test waits that long, and the machine may be busy
 FIRST_PAUSE: Final = 0.004
 LONGEST_PAUSE: Final = 0.25
 
 
-def eventually(condition: Callable[[], T], what: str = "", within: float = TIMEOUT, longest_pause: float = LONGEST_PAUSE) -> T:
+def eventually[T](condition: Callable[[], T], what: str = "", within: float = TIMEOUT, longest_pause: float = LONGEST_PAUSE) -> T:
     """Wait until `condition()` is true, and return its value.
 
     A condition that asks for an element which does not exist yet, as `records[-1] == 2` without any record, is not true.

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import sys
 import weakref
 from collections.abc import Callable
 from contextvars import Context
@@ -263,10 +262,11 @@ class CallBranches:
 
     def _find_tasks(self) -> list[asyncio.Task[Any]]:
         """Return the tasks of the call that have not ended, its own task first."""
-        # Our factory never replaces asyncio's eager one. That exists from Python 3.12 on, where each task shows its context.
-        if sys.version_info >= (3, 12) and not isinstance(self._loop.get_task_factory(), _Factory):
+        # Our factory never replaces asyncio's eager one. Its tasks are found by their context.
+        if not isinstance(self._loop.get_task_factory(), _Factory):
             for task in asyncio.all_tasks(self._loop) - {self._main}:
-                if task.get_context().get(CURRENT_CALL) is self._call():
+                owner: object = task.get_context().get(CURRENT_CALL)
+                if owner is self._call():
                     self.add(task)
         return [task for task in (self._main, *self._tasks) if task is not None and not task.done()]
 

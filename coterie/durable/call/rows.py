@@ -8,7 +8,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Coroutine, Generator
 from functools import partial
-from typing import Any, Final, Generic, Never, TypeVar
+from typing import Any, Final, Never, TypeVar
 
 from msgspec.structs import replace
 
@@ -31,7 +31,7 @@ SPARE_ROWS: Final = 4  # A read asks the node for so many further rows, since th
 Reading = Generator[LightFuture[Any], None, T]  # A read of rows is a generator that yields each future for which it must wait.
 
 
-def finish(reading: Reading[T]) -> T:
+def finish[T](reading: Reading[T]) -> T:
     try:
         while True:
             next(reading).get()
@@ -40,7 +40,7 @@ def finish(reading: Reading[T]) -> T:
     return result
 
 
-async def afinish(reading: Reading[T]) -> T:
+async def afinish[T](reading: Reading[T]) -> T:
     try:
         while True:
             await next(reading)
@@ -70,7 +70,7 @@ def _page_from(read: RowRead) -> Reading[RowPage]:
     return page
 
 
-class _OwnRows(Generic[K, V]):
+class _OwnRows[K: int | str, V]:
     def __init__(self, codec: RowCodec, attribute: str, inbox: object) -> None:
         self._codec = codec
         self._label = f"self.{attribute}"

@@ -6,7 +6,7 @@ import inspect
 import sys
 from collections.abc import Callable, Coroutine
 from functools import partial, wraps
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from coterie.actors.errors import InvalidRequest
 from coterie.sdk.actor_call import CURRENT_CALL
@@ -14,10 +14,8 @@ from coterie.sdk.actor_call import CURRENT_CALL
 if TYPE_CHECKING:
     import asyncio
 
-F = TypeVar("F", bound=Callable[..., Coroutine[Any, Any, Any]])
 
-
-def must_be_awaited(method: F) -> F:
+def must_be_awaited[F: Callable[..., Coroutine[Any, Any, Any]]](method: F) -> F:
     """Let a call fail if nobody awaits the coroutine of this method."""
 
     @wraps(method)

@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Collection, Iterator, Sequence
 from functools import lru_cache
 from types import FunctionType, MemberDescriptorType, new_class
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import msgspec
 
@@ -22,8 +22,6 @@ DELIBERATE: Final = "_coterie_deliberate"
 ROOM: Final = 256 << 10
 MAX_DEPTH: Final = 32  # Exception groups may be nested this deep. Deeper groups are flattened.
 _TEXT: Final = "_coterie_text"
-
-E = TypeVar("E", bound=BaseException)
 
 
 class ErrorForm(msgspec.Struct, omit_defaults=True):
@@ -112,7 +110,7 @@ def read_error(form: ErrorForm) -> BaseException:
     return build(required(BaseException, *form.path), form.text, values, [read_error(each) for each in form.members])
 
 
-def build(cls: type[E], text: str, values: dict[str, object], members: Sequence[BaseException]) -> E:
+def build[E: BaseException](cls: type[E], text: str, values: dict[str, object], members: Sequence[BaseException]) -> E:
     """Return an instance. If it can't make its text, one of a subclass has `text`."""
     error = _filled(cls, text, values, members)
     with ignoring_errors():  # The error's `__str__` may need an attribute that was not stored.
@@ -125,7 +123,7 @@ def build(cls: type[E], text: str, values: dict[str, object], members: Sequence[
     return error
 
 
-def _filled(cls: type[E], text: str, values: dict[str, object], members: Sequence[BaseException]) -> E:
+def _filled[E: BaseException](cls: type[E], text: str, values: dict[str, object], members: Sequence[BaseException]) -> E:
     # Only the built-in base's `__new__` runs, since the application's `__new__` and `__init__` may take other arguments than they pass on.
     native: Any = cls
     while isinstance(native.__new__, FunctionType):

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from functools import lru_cache
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from uuid import UUID
 
 import msgspec
@@ -39,8 +39,6 @@ _AS_TEXT: Final[dict[type, tuple[Callable[[Any], str], Callable[[str], object]]]
 }
 _TIMES: Final = ExactCodec(datetime | time, "time")
 _READERS: Final = {kind.__name__: read for kind, (_, read) in _AS_TEXT.items()} | {"zoned": lambda text: _TIMES.decode(text.encode())}
-
-T = TypeVar("T")
 
 
 class Forms(enum.IntEnum):
@@ -113,14 +111,14 @@ def path_of(cls: type) -> tuple[str, str]:
     return cls.__module__, cls.__qualname__
 
 
-def required(base: type[T], module: str, name: str) -> type[T]:
+def required[T](base: type[T], module: str, name: str) -> type[T]:
     """Like `imported`, but raises UndecodablePayload."""
     if (cls := imported(base, module, name)) is None:
         raise UndecodablePayload(f"this process has not imported the class {module}.{name}")
     return cls
 
 
-def imported(base: type[T], module: str, name: str) -> type[T] | None:
+def imported[T](base: type[T], module: str, name: str) -> type[T] | None:
     """Return a module's class with this name, or else the latest such class."""
     module = stored_paths.PRESENT.get((module, name), module)
     found: object = sys.modules.get(module)
@@ -136,7 +134,7 @@ def imported(base: type[T], module: str, name: str) -> type[T] | None:
     return next(reversed(exact or of_program), None)
 
 
-def _subclasses(cls: type[T], seen: set[int]) -> Iterator[type[T]]:
+def _subclasses[T](cls: type[T], seen: set[int]) -> Iterator[type[T]]:
     each: type[T]
     for each in type.__subclasses__(cls):
         if id(each) not in seen:

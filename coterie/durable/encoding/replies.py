@@ -104,7 +104,7 @@ def _resolve_result(function: Callable[..., object]) -> object:
         hint = Annotations(function, {}).resolve(RESULT)
     except InvalidRequest:
         raise
-    except (ValueError, TypeError):  # Some built-in functions have no signature.
+    except ValueError, TypeError:  # Some built-in functions have no signature.
         return object
     while isinstance(origin := get_origin(hint), type) and issubclass(origin, Awaitable):
         hint = get_args(hint)[-1]

@@ -11,7 +11,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 import pykka
 
@@ -45,7 +45,7 @@ _CURSOR: Final = re.compile(rf"([0-9a-f]{{8}})\.([0-9a-f]{{{2 * MARK_BYTES}}})\.
 
 
 @dataclass(slots=True)
-class FollowedRow(Generic[T_co]):
+class FollowedRow[T_co]:
     """A row, as `RowReader.follow` yields it.
 
     Attributes:
@@ -83,7 +83,7 @@ class NextRead(NamedTuple):
         return StateRead(QUERY, pack(self.query), self.timeout)
 
 
-class Position(ABC, Generic[T_co]):
+class Position[T_co](ABC):
     """An error leaves it where it was, so its follower may try again."""
 
     def __init__(self, party: Party, name: str, timeout: float) -> None:

@@ -95,7 +95,7 @@ class Activation(Performer):
                     Context().run(self._start, message)
                 if self._instance is not None:
                     Context().run(self._handle_stored, self._instance, message)
-        except (_Declined, Abandoned):  # The message stays in the mailbox, and `KeyWorker.done` gives the key back to the cluster.
+        except _Declined, Abandoned:  # The message stays in the mailbox, and `KeyWorker.done` gives the key back to the cluster.
             self._stop_outdated()
 
     def _start(self, message: Message) -> None:
@@ -135,7 +135,7 @@ class Activation(Performer):
                     await in_context(copy_context(), self._astart(message))
                 if self._instance is not None:
                     await in_context(copy_context(), self._ahandle_stored(self._instance, message))
-        except (_Declined, Abandoned):
+        except _Declined, Abandoned:
             await self._astop_outdated()
         self._task = None
 

@@ -5,13 +5,11 @@ from __future__ import annotations
 import types
 from collections.abc import Coroutine, Generator
 from contextvars import Context
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 @types.coroutine
-def in_context(context: Context, coroutine: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
+def in_context[T](context: Context, coroutine: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
     """Await a coroutine, as `context.run` calls a function."""
     try:
         awaited = context.run(coroutine.send, None)

@@ -11,7 +11,7 @@ from dataclasses import replace
 from datetime import timedelta
 from fnmatch import fnmatchcase
 from types import SimpleNamespace
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from coterie.actors.commands.progress import CommandProgress
 from coterie.actors.errors import DeadlineExceeded, InvalidRequest
@@ -48,7 +48,6 @@ RULES: Final = DeliveryRules(letters="coterie.local/refused")  # Dead letters go
 UNLIMITED: Final = 1 << 20  # This number is the limit for actors and for the slots of keys. No test should reach it.
 MAX_STALLS: Final = 1000  # A test fails once this many timers in a row have set a timer that was due at once. See `Origin.stalls`.
 FIRE_TIMERS: Final = codec.encode(actors.FireTimers())
-Item = TypeVar("Item", Mail, Output)
 
 
 class _ChosenTimer(Schedule):
@@ -368,6 +367,6 @@ class LocalNode:
             self.table.receipts.expire(sys.maxsize)
 
 
-def without_margin(item: Item) -> Item:
+def without_margin[Item: (Mail, Output)](item: Item) -> Item:
     """Let a `message_id` count no longer than a cluster promises."""
     return item._replace(keep=ID_TIME + 1) if item.keep else item

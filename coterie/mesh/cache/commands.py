@@ -68,7 +68,7 @@ def commands_of(operation: wire.Operation) -> list[Command]:
     try:
         (data,) = operation.values or []
         commands = [Command(*each) for each in unpack(data, "pipeline", MAX_ARGUMENTS)]
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise WireError("pipeline: must be one list of commands; see docs/internals/formats.md") from None
     if len(commands) > MAX_COMMANDS or not all(map(_is_command, commands)):
         raise WireError("pipeline: a command is invalid, or there are too many; see docs/internals/formats.md")

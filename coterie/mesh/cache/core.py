@@ -329,7 +329,7 @@ class Keeper:
     def _change(self, operation: Operation, now: float) -> Result:
         kind, cache, keys, values, ttl, _ = operation
         store, expiry = self.store, math.inf if ttl is None else now + ttl
-        if kind in (wire.PUT, wire.ADD) and not all(map(store.fits, keys, values or ())):
+        if kind in (wire.PUT, wire.ADD) and not all(map(store.fits, keys, values or (), strict=False)):
             return INVALID, f"{wire.NO_ROOM} {store.size:,} bytes"
         if kind in (wire.PUT, wire.ADD) and any(value.startswith(MARK) for value in values or ()):
             return INVALID, RESERVED

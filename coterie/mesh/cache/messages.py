@@ -115,7 +115,7 @@ def decode_request(data: bytes, changes: bool) -> tuple[Operation, Fence | None]
     parts = unpack(data, "request for the cache", MAX_KEYS)
     try:
         operation, fence = Operation(*parts[0]), Fence(*parts[1]) if changes else None
-    except (TypeError, LookupError):
+    except TypeError, LookupError:
         raise WireError("request for the cache: must be a list of an operation and, for a change, its fence") from None
     if not _is_operation(operation) or (operation.kind in READS) == changes or (fence is not None and not _is_fence(fence)):
         raise WireError("request for the cache: has an invalid field; see the protocol in docs/internals/formats.md")

@@ -226,7 +226,7 @@ def _create_memfd() -> int:
         import ctypes
 
         create = ctypes.CDLL(None, use_errno=True).memfd_create
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         raise OSError("neither this Python nor its libc offers memfd_create; use a Python that has os.memfd_create") from None
     descriptor: int = create(_NAME.encode(), _CLOEXEC_AND_SEALING)
     if descriptor < 0:

@@ -109,7 +109,7 @@ def _failure_of(error: BaseException) -> _Failure:
     return _Failure(f"{cause} (the answer was {answer})", code)
 
 
-def _attempt(work: Callable[[], T]) -> T | _Failure:
+def _attempt[T](work: Callable[[], T]) -> T | _Failure:
     try:
         return work()
     except BaseException as error:
@@ -119,7 +119,7 @@ def _attempt(work: Callable[[], T]) -> T | _Failure:
         return _failure_of(error)
 
 
-def _interruptibly(work: Callable[[], T]) -> T | _Failure:
+def _interruptibly[T](work: Callable[[], T]) -> T | _Failure:
     """Attempt a request outside the main thread, where it would delay signals."""
     if threading.current_thread() is not threading.main_thread():
         return _attempt(work)

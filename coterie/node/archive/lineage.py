@@ -203,7 +203,7 @@ class Lineage:
         else:
             try:
                 body = self._cipher.decrypt(body[:NONCE], body[NONCE:], stem.encode())
-            except (InvalidTag, ValueError):
+            except InvalidTag, ValueError:
                 raise CannotOpen(f"the object {name} has another key, or is forged; set COTERIE_ARCHIVE_KEY to its cluster's key") from None
         return zlib.decompress(body)
 

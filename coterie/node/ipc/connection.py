@@ -249,7 +249,7 @@ class Connection:
             # `contextlib.suppress` would be too slow here.
             try:  # noqa: SIM105
                 # One call sends and stores the result, so that no signal handler can run before `sent` has it.
-                sent.extend(map(self._sock.send, (frame,), (AT_ONCE,)))
+                sent.extend(map(self._sock.send, (frame,), (AT_ONCE,), strict=False))
             except OSError:  # The socket has no room, or it is closed, which the reader notices.
                 pass
             with self._lock:
@@ -631,7 +631,7 @@ class DirectConnection:
                     data = self._pack([_CACHE, self._number, message.__class__ is CacheChange, message.data])
                 else:
                     data = encode(_request(self._number, message, is_local=True))
-            except (TypeError, ValueError, OverflowError):
+            except TypeError, ValueError, OverflowError:
                 data = b""
             if not 0 < len(data) <= DIRECT_BYTES:
                 intact = True
@@ -642,7 +642,7 @@ class DirectConnection:
                 return False
             try:
                 item = self._receive()
-            except (ConnectionError, ValueError):
+            except ConnectionError, ValueError:
                 if time.monotonic() < self._until:
                     self._on_closed(self, self._asked)
                 return True
@@ -672,7 +672,7 @@ class DirectConnection:
             self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("ll", int(seconds), int(seconds % 1 * 1e6)))
         try:
             return self._sock.send(frame, AT_ONCE) == len(frame)
-        except (BlockingIOError, ConnectionError):
+        except BlockingIOError, ConnectionError:
             return False
 
     def _receive(self) -> Any:

@@ -91,7 +91,7 @@ def connect(directory: Path, patience: float = math.inf) -> socket.socket | None
                 raise Unreachable(f"the node of {str(directory)!r} runs, but accepts no connection; restart it")
         if not same_user(sock):
             raise StorageError(f"data_dir={str(directory)!r}: a process of another user serves this directory; run this as that user")
-    except (FileNotFoundError, ConnectionRefusedError, NotADirectoryError):
+    except FileNotFoundError, ConnectionRefusedError, NotADirectoryError:
         sock.close()
         return None
     except BaseException:

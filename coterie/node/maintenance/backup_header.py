@@ -67,7 +67,7 @@ class BackupPositions:
             sound = all(number.__class__ is int for number in numbers) and all(
                 decode_block(block)[0] == ROWS for block in handlers.sessions
             )
-        except (TypeError, AttributeError):
+        except TypeError, AttributeError:
             sound = False
         if not sound:
             raise WireError("backup: the positions of the handlers in the header are malformed")

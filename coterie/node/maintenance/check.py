@@ -170,7 +170,7 @@ def check_store(path: Path, layout: Layout, identity: Identity, report: Reporter
     _check_part(path, layout, identity, report, lambda view: check(view, report).run())
 
 
-def _check_part(path: Path, layout: Layout, identity: Identity | None, report: Reporter, check: Callable[[LmdbView], T]) -> T | None:
+def _check_part[T](path: Path, layout: Layout, identity: Identity | None, report: Reporter, check: Callable[[LmdbView], T]) -> T | None:
     """Check one LMDB environment. Returns None if the environment can't be read."""
     if not (path / DATA_FILE).exists():
         elsewhere = "; if the node has a repl_buffer_dir, add --repl-buffer-dir" if layout is lmdb_buffer.LAYOUT else ""

@@ -56,7 +56,7 @@ class RoutineCheck:
         self._saved_at = 0.0
         try:
             self._record = msgspec.json.decode((directory / CHECKED_FILE).read_bytes(), type=_Record)
-        except (OSError, ValueError, msgspec.DecodeError):
+        except OSError, ValueError, msgspec.DecodeError:
             # The first check is due at a random time, so that the nodes take turns.
             self._record = _Record(time.time() + random.uniform(0, interval))
 

@@ -42,7 +42,7 @@ class StoredRows:
             yield key[len(prefix) :], _decoded(kind, key, sealed)
 
 
-def _decoded(kind: Kind[V], key: bytes, sealed: bytes) -> V:
+def _decoded[V](kind: Kind[V], key: bytes, sealed: bytes) -> V:
     try:
         return kind.decode(unseal(key, sealed) or b"")
     except msgspec.DecodeError:

@@ -71,7 +71,7 @@ def note_crash(directory: Path, store: Path) -> None:
 def noted_damage(directory: Path) -> list[str]:
     try:
         noted = json.loads((directory / DAMAGE_FILE).read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return []
     return [path for path in noted if isinstance(path, str)] if isinstance(noted, list) else []
 

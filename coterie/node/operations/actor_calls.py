@@ -35,7 +35,7 @@ class Call(NamedTuple):
 Calls = Generator[Call, Document, T]
 
 
-def run(calls: Calls[T], send: Callable[[Call], Document]) -> T:
+def run[T](calls: Calls[T], send: Callable[[Call], Document]) -> T:
     """Make the calls in this thread."""
     try:
         step = next(calls)
@@ -64,7 +64,7 @@ def repeated(route: str, **fields: object) -> Calls[Document]:
     while True:
         try:
             return (yield Call(route, _given(fields), pause, is_repeatable=True))
-        except (NoQuorum, NotLeader, Overloaded, Unreachable, Indeterminate):
+        except NoQuorum, NotLeader, Overloaded, Unreachable, Indeterminate:
             if time.monotonic() > until:
                 raise
             pause = RETRY_PAUSE
@@ -180,7 +180,7 @@ def with_values(page: Document) -> Document:
 def _decoded(data: str) -> object:
     try:
         return json.loads(state_as_json(base64.b64decode(data)))
-    except (ValueError, RecursionError):  # Decoding can fail, for example on a number with more digits than Python converts.
+    except ValueError, RecursionError:  # Decoding can fail, for example on a number with more digits than Python converts.
         return {BYTES: data}
 
 

@@ -10,7 +10,7 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
-from typing import Final, Literal, NamedTuple, TypeVar
+from typing import Final, Literal, NamedTuple
 
 import msgspec
 
@@ -71,8 +71,6 @@ MESSAGE_ID: Final = re.compile(r"[0-9]{1,20}-[0-9]{1,20}")  # This pattern match
 PATH_ID: Final = re.compile(r"[0-9a-f]{12}")  # This pattern matches a `Departed.id`.
 JOURNAL_ROW: Final = re.compile(r"([0-9a-f]{80})?")  # This pattern matches a `JournalRow`.
 WAIT_ROW: Final = re.compile(r"([0-9a-f]{2}){0,64}")  # This pattern matches an `OpenWait.row`.
-
-Search = TypeVar("Search", CancelMessage, SignalMessage)
 
 
 class Archive(NamedTuple):
@@ -503,7 +501,7 @@ def _signal(node: Node, document: Document) -> Procedure[Document]:
     return _reach_message(node, fields, SignalMessage(name_of(fields), key_of(fields), name, data))
 
 
-def _reach_message(node: Node, fields: Document, command: Search) -> Procedure[Document]:
+def _reach_message[Search: (CancelMessage, SignalMessage)](node: Node, fields: Document, command: Search) -> Procedure[Document]:
     if (fields.get("message") is None) == (fields.get("messageId") is None):
         raise InvalidRequest("name the message once: by the message id of its sender, or by the id that `coterie actors show` prints")
     if fields.get("message") is None:

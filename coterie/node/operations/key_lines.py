@@ -195,7 +195,7 @@ def _usual_timer(timer: Timer) -> Document | None:
         return None
     try:
         named = _NAMED.decode(timer.data)
-    except (msgspec.DecodeError, ValueError):
+    except msgspec.DecodeError, ValueError:
         return None
     arguments = []
     for name, value in named.items():
@@ -435,7 +435,7 @@ def _usual_digest(every: int, data: bytes, method: str | None, cls: str | None) 
             message = json.loads(data)
             in_order = _in_order(message)
             data = msgspec.json.encode(message)
-    except (ValueError, RecursionError, msgspec.DecodeError):
+    except ValueError, RecursionError, msgspec.DecodeError:
         in_order = b""
     of_content = blake2b(in_order + bytes(sorted(data)), digest_size=16).digest()
     return blake2b(pack((every, of_content, _headers(method, cls))), digest_size=8).hexdigest()

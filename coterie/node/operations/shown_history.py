@@ -84,7 +84,7 @@ def _time_in(fields: Document, field: str, now: float) -> bytes | None:
         return None
     try:
         return number_key(max(0, round(_unix_time(str(given), now) * 1000)))
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         forms = "an age such as '2h', Unix seconds, or a time with its zone such as '2026-03-01T12:00Z'"
         raise InvalidRequest(f"{field}={shown(given)}: give {forms}") from None
 

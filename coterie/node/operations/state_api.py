@@ -106,7 +106,7 @@ def map_body(answer: bytes) -> bytes:
 def _item(key: str, value: bytes, revision: int) -> Document:
     try:
         shown_value: Document = {"value": json.loads(value)}
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         shown_value = {"data": encode_base64(value)}
     return {"key": key, **shown_value, "revision": revision}
 

@@ -110,7 +110,7 @@ def _traceback(result: Any) -> str | None:
     """Return the traceback in the notes of a task, or in a report of Django."""
     try:
         text = result["value"]["attempts"][-1]["traceback"]
-    except (LookupError, TypeError):
+    except LookupError, TypeError:
         return None
     return text if isinstance(text, str) and text else None
 
@@ -154,7 +154,7 @@ def _of_celery(data: bytes) -> list[Document]:
     try:
         headers = json.loads(data[: data.index(b"\n")])[4]
         return [{"name": name, **value_document(json.dumps(headers[f"{name}repr"]).encode())} for name in ("args", "kwargs")]
-    except (ValueError, TypeError, LookupError, RecursionError):
+    except ValueError, TypeError, LookupError, RecursionError:
         return arguments_document(data)
 
 

@@ -98,7 +98,7 @@ def _for_cache(data: bytes) -> Role:
     try:
         operation, _ = cache.decode_request(data, changes=False)
         pipeline = commands_of(operation) if operation.kind == cache.QUERY else []
-    except (WireError, TypeError):  # A leader of a later version might understand the request, so it needs the higher role.
+    except WireError, TypeError:  # A leader of a later version might understand the request, so it needs the higher role.
         return Role.OPERATE
     of_commands = [PIPELINE_READS.get(command.name, Role.OPERATE) for command in pipeline]
     return max([CACHE_READS.get(operation.kind, Role.OPERATE), *of_commands])

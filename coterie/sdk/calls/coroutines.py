@@ -132,7 +132,7 @@ class Running:
         with contextlib.suppress(InvalidStateError):  # The call may have been abandoned meanwhile.
             try:
                 result = await call()
-            except (asyncio.CancelledError, GeneratorExit):
+            except asyncio.CancelledError, GeneratorExit:
                 raise
             except BaseException as error:  # noqa: BLE001 - asyncio would raise a SystemExit out of the loop, and end the server.
                 self.ended.set_exception(LoopEnded() if _all_cancelled(self._task, self._witness) else error)
@@ -173,7 +173,7 @@ def _begun(coroutine: Coroutine[object, object, None]) -> Coroutine[object, obje
 
 
 @types.coroutine
-def _pause() -> Generator[None, None, None]:
+def _pause() -> Generator[None]:
     """Act like `asyncio.sleep(0)`, which an application's tests may replace."""
     yield
 

@@ -116,7 +116,7 @@ def _queued() -> float:
     """Return the seconds that this thread has waited for a processor, or 0."""
     try:
         return int(Path("/proc/thread-self/schedstat").read_bytes().split()[1]) / 1e9
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return 0.0
 
 

@@ -7,7 +7,7 @@ import inspect
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from datetime import UTC, datetime
-from typing import Any, Final, Protocol, TypeVar, cast
+from typing import Any, Final, Protocol, cast
 
 import attrs
 
@@ -20,7 +20,6 @@ from coterie.sdk.calls.signatures import is_redefinition, name_of, signature_of
 from coterie.state.tasks.commands import MAX_HEADER_BYTES, MAX_HEADERS, TaskRecord, decode_task
 from coterie.transport.interruptions import raise_if_interrupted
 
-R = TypeVar("R")
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 BeforeEnqueue = Callable[[dict[str, str]], object]
 
@@ -172,12 +171,12 @@ def replaces(new: Callable[..., object], before: Callable[..., object]) -> bool:
     return bool(new == before or (inspect.isfunction(new) and name_of(new) == name_of(before) and is_redefinition(before, new)))
 
 
-def _as_context(hook: Callable[[R], object]) -> Callable[[R], object]:
+def _as_context[R](hook: Callable[[R], object]) -> Callable[[R], object]:
     return contextlib.contextmanager(hook) if inspect.isgeneratorfunction(hook) else hook
 
 
 @contextlib.contextmanager
-def around(hook: Callable[[R], object], run: R, kind: str = "around_task") -> Iterator[None]:
+def around[R](hook: Callable[[R], object], run: R, kind: str = "around_task") -> Iterator[None]:
     """Run a block in a hook, which can't hide the block's exception."""
     inner: BaseException | None = None
     try:

@@ -39,7 +39,7 @@ def raised_by(task: TaskRecord) -> Raised:
         latest = notes["attempts"][-1]
         if notes["seen"] == task.attempt:  # A killed attempt writes no notes, so the notes may belong to an earlier attempt.
             return Raised(latest["exception"], latest["traceback"])
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         pass
     return Raised()
 

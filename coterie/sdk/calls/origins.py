@@ -99,7 +99,7 @@ def _guarded_lines(file: str) -> list[range] | None:
 
     try:
         tree = ast.parse(Path(file).read_bytes())
-    except (OSError, SyntaxError, ValueError):
+    except OSError, SyntaxError, ValueError:
         return None
     blocks = []
     for node in ast.walk(tree):

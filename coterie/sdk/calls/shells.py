@@ -70,7 +70,7 @@ class ShellWatch:
     def _shared(self, link: Link) -> set[str]:
         try:
             status = link.ask(Status(local=True))
-        except (CoterieError, pykka.ActorDeadError, pykka.Timeout):
+        except CoterieError, pykka.ActorDeadError, pykka.Timeout:
             return set()
         receivers = {each.name: each.processes for each in status.actors or ()}
         processes = {

@@ -18,7 +18,7 @@ import time
 import weakref
 from collections.abc import Callable, Collection
 from functools import partial
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from coterie.actors.errors import CoterieError, Unreachable
 from coterie.actors.host_process import forks
@@ -60,8 +60,6 @@ class Endless(Protocol):
     def _interrupt(self, error: CoterieError) -> None:
         """Let the reader raise the error. Any thread may call this."""
 
-
-_Endless = TypeVar("_Endless", bound=Endless)
 
 _watched: Final[weakref.WeakSet[Stoppable]] = weakref.WeakSet()
 # This maps each stream of the application to the name of the actor that it follows, or to "".
@@ -218,7 +216,7 @@ def watch_server() -> None:
         _watch_uvicorn(server)
 
 
-def end_with_server(stream: _Endless, actor: str = "") -> _Endless:
+def end_with_server[E: Endless](stream: E, actor: str = "") -> E:
     """Keep a stream from holding up the stop of uvicorn, and return it."""
     task = None
     if (asyncio := sys.modules.get("asyncio")) is not None:
@@ -229,7 +227,7 @@ def end_with_server(stream: _Endless, actor: str = "") -> _Endless:
     return stream
 
 
-def outlast_server(stream: _Endless) -> _Endless:
+def outlast_server[E: Endless](stream: E) -> E:
     """Undo `end_with_server` for a stream that serves coterie itself, and return it."""
     _streams.pop(stream, None)
     return stream

@@ -89,7 +89,7 @@ def _read(wrapper: object) -> tuple[Passing, Supplied | None]:
         definition = ast.parse(textwrap.dedent(inspect.getsource(wrapper.__code__))).body[0]
         cells = zip(wrapper.__code__.co_freevars, wrapper.__closure__ or (), strict=True)
         inner = {name for name, cell in cells if cell.cell_contents is vars(wrapper).get("__wrapped__")}
-    except (OSError, SyntaxError, ValueError, IndexError):  # The wrapper has no source, or is a lambda within a longer statement.
+    except OSError, SyntaxError, ValueError, IndexError:  # The wrapper has no source, or is a lambda within a longer statement.
         return "unknown", None
     if not isinstance(definition, (ast.FunctionDef, ast.AsyncFunctionDef)):
         return "unknown", None

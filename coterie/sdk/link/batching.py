@@ -12,7 +12,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import pykka
 
@@ -37,10 +37,9 @@ MOST_GATHERS: Final = 8  # A request waits for `GATHER` at most this many times.
 Encoded = tuple[str, bytes]  # `codec.encode` returns this pair.
 Outcome = bytes | BaseException  # An outcome is the encoded result of a command, or its error.
 Then = Callable[[Outcome], object]
-Waiter = TypeVar("Waiter")
 
 
-class Batch(Generic[Waiter]):
+class Batch[Waiter]:
     """The commands of one request, each with what waits for its outcome.
 
     Args:

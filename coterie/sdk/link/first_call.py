@@ -8,18 +8,16 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable
 from contextvars import ContextVar
-from typing import Final, TypeVar
+from typing import Final
 
 from coterie.actors.runtime.durations import LONGEST, Duration, seconds
-
-T = TypeVar("T")
 
 LEAST_WAIT: Final = 2.0  # A first call allows at least this many seconds for its connection.
 
 _timeout: Final[ContextVar[Duration | None]] = ContextVar("coterie_first_call", default=None)
 
 
-def within(timeout: Duration | None, connect: Callable[[], T]) -> T:
+def within[T](timeout: Duration | None, connect: Callable[[], T]) -> T:
     """Call a function that uses `Cluster.ref`. None means `request_timeout`."""
     if timeout is None:
         return connect()
@@ -30,7 +28,7 @@ def within(timeout: Duration | None, connect: Callable[[], T]) -> T:
         _timeout.reset(token)
 
 
-def within_wait(wait: float | None, connect: Callable[[], T]) -> T:
+def within_wait[T](wait: float | None, connect: Callable[[], T]) -> T:
     """Like `within`, for a wait for a lock or a value. Even a wait of 0 needs a node."""
     return within(None if wait is None or wait >= LONGEST else max(wait, LEAST_WAIT), connect)
 

@@ -130,7 +130,7 @@ class LocalRoute:
         try:
             # The session must not wait here, because no request could time out meanwhile.
             sock = connect(Path(self._config.data_dir), patience=0.0)
-        except (OSError, StorageError, Unreachable):
+        except OSError, StorageError, Unreachable:
             return None
         if sock is None:
             return None

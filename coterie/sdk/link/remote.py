@@ -84,7 +84,7 @@ class RemoteRoute:
         while True:
             try:
                 return self._dialler.find(first, last)
-            except (Unreachable, NoQuorum, Overloaded):
+            except Unreachable, NoQuorum, Overloaded:
                 if time.monotonic() + PAUSE >= until or self._session.actor_stopped.happened:
                     raise
             with contextlib.suppress(pykka.Timeout):

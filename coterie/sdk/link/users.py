@@ -52,7 +52,7 @@ def _belongs_to_another(directory: Path) -> bool:
         (directory / "node.json").read_bytes()
         with connect(directory) or contextlib.nullcontext():
             return False
-    except (PermissionError, StorageError):
+    except PermissionError, StorageError:
         return True
 
 

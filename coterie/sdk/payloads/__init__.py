@@ -270,7 +270,7 @@ def _untyped(value: Any) -> bytes:
     try:
         if is_plain(value, _LEAVES) and not may_have_long_number(data := write(value)):
             return data
-    except (ValueError, OverflowError, RecursionError):  # `_written` below reports the cause of the error.
+    except ValueError, OverflowError, RecursionError:  # `_written` below reports the cause of the error.
         pass
     _written(value)
     _refusing(_PLAIN.untyped, value, type(value).__name__)

@@ -61,7 +61,7 @@ def covers(got: Any, sent: Any) -> bool:
     if isinstance(got, dict) and isinstance(sent, dict):
         return all(key in got and covers(got[key], part) for key, part in sent.items())
     if isinstance(got, list) and isinstance(sent, list):
-        return len(got) == len(sent) and all(map(covers, got, sent))
+        return len(got) == len(sent) and all(map(covers, got, sent, strict=False))
     return bool(got == sent)
 
 
@@ -351,8 +351,8 @@ def _lacks_fields(written: Any, sent: Any) -> bool:
             for name, key in keys_of(cls).items()
         )
     if isinstance(sent, Mapping) and isinstance(written, dict):
-        return any(map(_lacks_fields, written.values(), sent.values()))
-    return isinstance(sent, _SEQUENCES) and isinstance(written, list) and any(map(_lacks_fields, written, sent))
+        return any(map(_lacks_fields, written.values(), sent.values(), strict=False))
+    return isinstance(sent, _SEQUENCES) and isinstance(written, list) and any(map(_lacks_fields, written, sent, strict=False))
 
 
 def _loses_only_its_type(sent: Any, back: Any, shape: Shape) -> bool:
@@ -384,7 +384,7 @@ def _equal(sent: Any, back: Any) -> bool:
     try:
         same = plain(sent) == back
         return bool(same.all() if hasattr(same, "all") else same)  # Arrays compare element by element.
-    except (TypeError, ValueError, ArithmeticError):
+    except TypeError, ValueError, ArithmeticError:
         return False
 
 

@@ -65,7 +65,7 @@ def renamed(shape: Shape, data: bytes, former: Callable[[Any], Former] = former_
     try:
         plain = read_exactly(data)
         changes = list(_changes(shape, plain, former))
-    except (ValueError, msgspec.DecodeError, RecursionError):  # The reader reports what is wrong with such data.
+    except ValueError, msgspec.DecodeError, RecursionError:  # The reader reports what is wrong with such data.
         return data
     for given, current in changes:
         given.clear()

@@ -143,7 +143,7 @@ class _Readers:
         try:
             if all(map(is_model, of_pydantic)):  # msgspec would ignore the validators and some defaults of pydantic's dataclasses.
                 return msgspec.json.Decoder(shape.hint, dec_hook=_other).decode
-        except (TypeError, KeyError):  # msgspec 0.20 raises KeyError for a field of attrs without an annotation.
+        except TypeError, KeyError:  # msgspec 0.20 raises KeyError for a field of attrs without an annotation.
             # pydantic reads a union of models, but wouldn't validate tables.
             if not of_pydantic or any(map(is_table, of_pydantic)):
                 if (assembled := self._assembled(shape)) is None:

@@ -219,7 +219,7 @@ def _hints(cls: Any, arguments: tuple[Any, ...]) -> dict[str, Any]:
     """Return the annotations of a class, with all type arguments filled in."""
     try:
         hints = typing.get_type_hints(cls, include_extras=True)
-    except (NameError, TypeError):  # The names may be local to a function, where only pydantic finds them.
+    except NameError, TypeError:  # The names may be local to a function, where only pydantic finds them.
         return {}
     if attrs.has(cls):
         # attrs also takes types from `field(type=...)`.

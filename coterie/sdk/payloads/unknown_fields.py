@@ -71,7 +71,7 @@ def dropped_fields(shape: Shape, data: bytes, value: object) -> Collection[Dropp
         if found and not tags.is_tagged(data):  # `again` has no tags, so its subclasses would pass for their bases.
             written = {each[:2] for each in _search(shape, json.loads(again))}  # A serializer may write other keys than the fields.
             found = {each for each in found if each[:2] not in written}
-    except (ValueError, RecursionError):  # The data may be invalid JSON, because a reader doesn't check the parts that it skips.
+    except ValueError, RecursionError:  # The data may be invalid JSON, because a reader doesn't check the parts that it skips.
         found = {Dropped(type(value), OTHER)}
     return found
 

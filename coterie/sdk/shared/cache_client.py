@@ -200,7 +200,7 @@ class CacheClient:
         token = _optional_timeout.set(timeout if timeout < usual else None)
         try:
             result = self.run(change(self))
-        except (NoQuorum, Unreachable, Indeterminate, Overloaded):
+        except NoQuorum, Unreachable, Indeterminate, Overloaded:
             connector.outage.optional_ended(clock.now(), succeeded=False)
             raise
         finally:

@@ -13,7 +13,7 @@ import time
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Final, Literal, Protocol, TypeVar
+from typing import Final, Literal, Protocol
 
 import pykka
 
@@ -35,15 +35,13 @@ from coterie.mesh.broadcasts.messages import (
 from coterie.sdk.futures import waker, waking_together
 from coterie.sdk.link import Link
 
-N = TypeVar("N", int, float)
-
 MAX_SENDERS: Final = 16_384  # A process remembers the latest message number of at most this many senders.
 FEW_READERS: Final = 8  # The connection's thread delivers a message itself if the message has at most this many readers.
 END_PATIENCE: Final = 2.0  # `end` waits this many seconds for each answer, so that takers get their last messages.
 OVERHEAD: Final = 1024  # A message in the backlog costs this many bytes besides its data.
 
 
-def positive(argument: str, value: object, parse: Callable[[object], N]) -> N:
+def positive[N: (int, float)](argument: str, value: object, parse: Callable[[object], N]) -> N:
     """Return a parsed limit. Raises InvalidRequest."""
     try:
         if not 0 < (number := parse(value)) <= LONGEST:

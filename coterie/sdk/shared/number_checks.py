@@ -187,7 +187,7 @@ class _Ledger:
                 raise
             except Indeterminate as error:  # Only a read has had no answer, so the caller's own work has not begun.
                 raise NoQuorum(f"nothing was changed, because the numbers of the {numbers.kind} are unchecked: {error}") from None
-            except (NoQuorum, Overloaded, Unreachable):
+            except NoQuorum, Overloaded, Unreachable:
                 raise
             except CoterieError:  # This node can't read the shared state, but it may still serve topics.
                 if (doubt := self.doubts.get(numbers)) is not None:
@@ -246,7 +246,7 @@ class _Ledger:
             self.passed.discard(numbers)
             _log.error("%s", str(error))
             return True
-        except (CoterieError, pykka.ActorDeadError):
+        except CoterieError, pykka.ActorDeadError:
             return False
         return outcome is Outcome.DONE
 

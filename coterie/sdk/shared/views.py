@@ -7,7 +7,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
 from os import getpid
-from typing import Any, Final, Generic, Self, TypeVar, overload
+from typing import Any, Final, Self, TypeVar, overload
 
 import attrs
 
@@ -52,7 +52,7 @@ class Values(Mapping[str, T]):
         """Return the value of a key, or `default` if it is absent or has the wrong type."""
         try:
             return self[key]
-        except (KeyError, UndecodablePayload):
+        except KeyError, UndecodablePayload:
             return default
 
     def items(self) -> ItemsView[str, T]:
@@ -84,7 +84,7 @@ def _checked(value: object) -> Any:
 
 
 @attrs.frozen
-class Snapshot(Generic[T]):
+class Snapshot[T]:
     """The whole map.
 
     A watch begins with a snapshot, and yields another one if it has missed changes.
@@ -95,7 +95,7 @@ class Snapshot(Generic[T]):
 
 
 @attrs.frozen(match_args=False, repr=False)
-class Put(Generic[T]):
+class Put[T]:
     """A key was set.
 
     Reading `value` raises UndecodablePayload if it doesn't fit the map's type.
@@ -136,7 +136,7 @@ Change = Snapshot[T] | Put[T] | Deleted | Expired
 
 
 @attrs.frozen
-class Entry(Generic[T]):
+class Entry[T]:
     """A value with its revision, for `put(..., if_revision=...)`.
 
     Attributes:
@@ -223,7 +223,7 @@ class View(Values[T]):
         self._confirmed_at, self._live = -math.inf, False
 
 
-class Watch(Iterator[Change[T]], Generic[T]):
+class Watch[T](Iterator[Change[T]]):
     """The changes of a map, as an iterator that blocks until the next one.
 
     It yields a Snapshot, and then every Put, Deleted and Expired, once and in order. If the reader is too slow or the node is unavailable

@@ -98,7 +98,7 @@ def _found(wanted: Reference) -> Any:
 def _run_file(module: Module, name: str, *aliases: str) -> None:
     loader = importlib.machinery.SourceFileLoader(name, module.file)  # whatever its suffix is
     loaded = type(sys)(name)
-    loaded.__file__, loaded.__package__, loaded.__loader__ = module.file, module.package, loader
+    vars(loaded).update(__file__=module.file, __package__=module.package, __loader__=loader)
     sys.modules.update(dict.fromkeys((name, *aliases), loaded))
     exec(loader.source_to_code(loader.get_data(module.file), module.file), vars(loaded))
 

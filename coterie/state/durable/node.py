@@ -221,7 +221,7 @@ class ActorReads:
             return False
         try:
             name, lock, after, _ = _GRANTS.decode(data)
-        except (msgspec.DecodeError, ValueError):
+        except msgspec.DecodeError, ValueError:
             return False
         keys = self._state.actors.keyed.get(name)
         return keys is not None and (worker := keys.grants.workers.get(lock)) is not None and worker.granted <= after

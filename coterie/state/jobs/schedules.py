@@ -265,5 +265,5 @@ def zone(name: str) -> tzinfo:
         return UTC
     try:
         return ZoneInfo(name)
-    except (KeyError, ValueError, OSError):  # some names are directories
+    except KeyError, ValueError, OSError:  # some names are directories
         raise InvalidRequest(f"tz={name!r} is not a time zone; use a name such as 'Europe/Berlin'") from None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Sequence
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 import attrs
 
@@ -48,7 +48,7 @@ class Stamp(NamedTuple):
 
 
 @attrs.define(eq=False)
-class Pool(Generic[Q]):
+class Pool[Q: "TaskQueue"]:
     """The slots that some names share in one process."""
 
     slots: int = 0

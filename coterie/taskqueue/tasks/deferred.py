@@ -13,7 +13,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextvars import ContextVar
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from coterie.actors.errors import BatchFailed, Indeterminate, InvalidRequest, Overloaded, UnknownTask, describe
 from coterie.actors.host_process import forks
@@ -31,10 +31,9 @@ from coterie.transport.interruptions import is_interruption
 WINDOW: Final = 16  # Up to this many requests of one sender wait for their answers. Together they fill the node's window.
 CANCEL_DELAY: Final = 60_000  # A task that is sent only to be cancelled is delayed by this many milliseconds.
 
-T = TypeVar("T")
 
 # `Steps` yield each future for which they must wait, so that threads and coroutines can share the same code.
-Steps = Generator[LightFuture, None, None]
+Steps = Generator[LightFuture]
 
 
 class Deferred:
@@ -262,7 +261,7 @@ def defer(create: Callable[[], Deferred], on_commit: bool | None) -> Deferred | 
     return task
 
 
-async def adefer(call: Callable[[], T], on_commit: bool | None) -> T:
+async def adefer[T](call: Callable[[], T], on_commit: bool | None) -> T:
     """Run a call that uses `defer`, for a coroutine."""
     deferred: T = call() if TRANSACTIONS.in_thread is None else await TRANSACTIONS.in_thread(on_commit, call)
     return deferred

@@ -45,7 +45,7 @@ def is_caller(task_id: str) -> bool:
     return run is not None and run.id == task_id
 
 
-def reporting(duplicates: Sequence[Duplicate]) -> Generator[LightFuture, None, None]:
+def reporting(duplicates: Sequence[Duplicate]) -> Generator[LightFuture]:
     """Log the duplicates whose work won't happen. Yields each future to wait for."""
     others = []
     for each in duplicates:
@@ -56,11 +56,11 @@ def reporting(duplicates: Sequence[Duplicate]) -> Generator[LightFuture, None, N
     for start in range(0, len(others), WINDOW):
         try:
             yield from _reporting_failed(others[start : start + WINDOW])
-        except (CoterieError, pykka.ActorDeadError):  # The `enqueue` has succeeded, and a missing warning must not fail it.
+        except CoterieError, pykka.ActorDeadError:  # The `enqueue` has succeeded, and a missing warning must not fail it.
             return
 
 
-def _reporting_failed(duplicates: Sequence[Duplicate]) -> Generator[LightFuture, None, None]:
+def _reporting_failed(duplicates: Sequence[Duplicate]) -> Generator[LightFuture]:
     # The node has just applied the `enqueue`, so its own copy is new enough.
     reads = [each.node().ask(StateRead("task", pack((each.id,)), READ_TIMEOUT, consistency="local"), block=False) for each in duplicates]
     for each, read in zip(duplicates, reads, strict=True):

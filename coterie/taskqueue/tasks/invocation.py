@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC, datetime
 from functools import partial
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from coterie.actors.errors import CoterieError, RejectRecord, Retry, RunLost, UndecodablePayload, describe, meaning
 from coterie.actors.host_process import forks
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 START_PAUSE: Final = 1.0  # A task that could not be called is tried again after this many seconds.
 
-Definition: TypeAlias = "Job | AnyTask"
+type Definition = Job | AnyTask
 Judge = Callable[[Ending], Ending | None]  # A `Judge` works like `Execution.judge`.
 
 

@@ -12,7 +12,7 @@ import sys
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, ParamSpec, Protocol, Self, TypeAlias, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, ParamSpec, Protocol, Self, TypeVar, cast, overload
 from uuid import UUID
 
 from coterie.actors.errors import InvalidRequest, Retry
@@ -43,7 +43,6 @@ from coterie.taskqueue.tasks.task_codec import TaskCodec
 from coterie.taskqueue.tasks.task_results import TaskResult
 
 P = ParamSpec("P")
-R = TypeVar("R")  # `R` is the type that a plain call returns.
 T = TypeVar("T")  # `T` is the type of the task's result. For an `async` function, that is the type of the awaited value.
 
 Duration = str | float | timedelta
@@ -75,7 +74,7 @@ def options_of(name: str, **given: object) -> TaskOptions:
     return options
 
 
-class Task(Generic[P, R, T]):
+class Task[**P, R, T]:
     """A function that can run in the background, somewhere in the cluster.
 
     Create it with `@cluster.task`. A plain call still runs the function here.
@@ -368,7 +367,7 @@ class Task(Generic[P, R, T]):
         return self.get_result(command.id)
 
 
-AnyTask: TypeAlias = Task[..., Any, Any]  # This alias matches a task with any parameters and any result.
+AnyTask = Task[..., Any, Any]  # This alias matches a task with any parameters and any result.
 
 
 class _Method:
@@ -419,6 +418,6 @@ def local_run(name: str) -> Run:
     return run
 
 
-async def _awaited_in(run: Run, coroutine: Awaitable[T]) -> T:
+async def _awaited_in[T](run: Run, coroutine: Awaitable[T]) -> T:
     with Assignment(CURRENT, run):
         return await coroutine

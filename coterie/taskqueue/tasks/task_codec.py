@@ -546,5 +546,5 @@ def _same(back: Any, value: Any) -> bool:
     if type(back) is not type(value):
         return False
     if isinstance(value, dict):
-        return all(map(_same, back, value)) and all(map(_same, back.values(), value.values()))
-    return all(map(_same, back, value)) if isinstance(value, (list, tuple)) else True
+        return all(map(_same, back, value, strict=False)) and all(map(_same, back.values(), value.values(), strict=False))
+    return all(map(_same, back, value, strict=False)) if isinstance(value, (list, tuple)) else True

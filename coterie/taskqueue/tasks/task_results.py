@@ -6,7 +6,7 @@ import math
 import time
 from collections.abc import Callable
 from datetime import timedelta
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import msgspec
 import pykka
@@ -27,8 +27,6 @@ from coterie.state.messages import StateCommand, StateRead, request
 from coterie.state.tasks.commands import ENDED, ChangeTasks, Enqueue, Progress, TaskRecord, TaskState, decode_task
 from coterie.taskqueue.tasks import deferred, eager_mode, waits
 from coterie.taskqueue.tasks.deferred import Deferred
-
-R = TypeVar("R", covariant=True)
 
 LONGEST_WAIT: Final = 5.0  # The node holds one request for a result for at most this many seconds.
 LEADER_PATIENCE: Final = 2.0  # A read may take this many seconds, even if the caller's timeout is shorter.
@@ -52,7 +50,7 @@ class _UnansweredOrBusy(_Unanswered, _Busy):
 _UnansweredOrBusy.__name__ = _Unanswered.__name__ = _Busy.__name__ = "TaskTimeout"  # Logs should show the name that the manual documents.
 
 
-class TaskResult(Generic[R]):
+class TaskResult[R]:
     """A task in the cluster. `enqueue` and `cluster.task_result(id)` return one.
 
     Each method asks the cluster. Those that begin with `a` are the same for asyncio.

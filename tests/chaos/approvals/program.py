@@ -55,7 +55,7 @@ class Shop:
             while True:
                 try:
                     return await function(*args)
-                except (DeadlineExceeded, Indeterminate, NoQuorum, Overloaded):
+                except DeadlineExceeded, Indeterminate, NoQuorum, Overloaded:
                     await asyncio.sleep(LOOK)
 
     async def place(self, number: int) -> None:

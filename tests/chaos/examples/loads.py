@@ -12,7 +12,7 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from coterie import Cluster, Indeterminate, NoQuorum, Overloaded, Record
 from examples.fleet.app import Device, Health
@@ -26,12 +26,10 @@ from tests.support.event_source import EventSource
 from tests.support.waiting import eventually
 from tests.support.websocket import WebSocket
 
-T = TypeVar("T")
-
 DAY: Final = 86_400.0  # seconds; a timer that never fires in the campaign
 
 
-def insist(call: Callable[..., T], *args: object) -> T:
+def insist[T](call: Callable[..., T], *args: object) -> T:
     """Repeat a call until its outcome is known."""
 
     def attempt() -> tuple[T] | None:
@@ -42,7 +40,7 @@ def insist(call: Callable[..., T], *args: object) -> T:
     return eventually(attempt, f"{call} answers", PATIENCE)[0]
 
 
-def read_all(read: Callable[[str], T], keys: list[str]) -> dict[str, T]:
+def read_all[T](read: Callable[[str], T], keys: list[str]) -> dict[str, T]:
     with ThreadPoolExecutor(32) as pool:
         return dict(zip(keys, pool.map(lambda key: insist(read, key), keys), strict=True))
 

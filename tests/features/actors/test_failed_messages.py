@@ -282,7 +282,7 @@ def test_a_refunded_ask_stays_failed_after_an_unrelated_timeout(scene, how, late
             if how == "using":
                 return await account.using(timeout=limit).ask(Account.add, 5)
             return await asyncio.wait_for(account.ask(Account.add, 5), limit)
-        except (DeadlineExceeded, TimeoutError):
+        except DeadlineExceeded, TimeoutError:
             await actor.node.step("refund", refunded.set)
         if later == "alone":
             await mail()

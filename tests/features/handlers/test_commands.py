@@ -253,7 +253,7 @@ def test_sessions_apply_each_command_once_while_leaders_are_killed_repeatedly(tm
                     try:
                         node = random.choice(list(cluster.nodes.values()))
                         answers[name, number] = node.apply("add", f"{name}:{number}".encode(), session=name, number=number, timeout=3)
-                    except (CoterieError, ActorDeadError, IndexError):
+                    except CoterieError, ActorDeadError, IndexError:
                         continue
 
         threads = [threading.Thread(target=client, args=(f"client{n}",), daemon=True) for n in range(4)]

@@ -133,7 +133,7 @@ def test_a_reload_keeps_the_node_and_the_end_of_the_server_ends_it(project, name
     def visit():
         try:
             return json.load(DIRECT.open(f"http://127.0.0.1:{port}/", timeout=60))
-        except (OSError, HTTPException):  # a reload may cut an answer off
+        except OSError, HTTPException:  # a reload may cut an answer off
             return ["", 0]
 
     def reloaded():

@@ -104,7 +104,7 @@ def test_the_node_refuses_a_body_of_64_mb_without_storing_it(cluster: AttackedCl
             answer = connection.getresponse()
             assert answer.status == 413
             assert "more than" in (text := answer.read().decode()) or "at most" in text
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             pass  # the reset overtook the response; we only need to know that nothing was stored
     finally:
         connection.close()

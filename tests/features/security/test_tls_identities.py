@@ -82,7 +82,7 @@ class SecuredCluster:
                 while data := reader.recv(4096):
                     if answers := decoder.feed(data):
                         return answers[0]
-            except (ConnectionError, TlsError):
+            except ConnectionError, TlsError:
                 pass
             finally:
                 out.close()

@@ -53,7 +53,7 @@ class RotatingCluster:
         try:
             request(target, target.addrs[0], "GET", "/status")
             identify(node.raft_addr, Header("client", "127.0.0.1:1"), TIMEOUT, self.clients[client])
-        except (NoAnswer, DialError):
+        except NoAnswer, DialError:
             return False
         return True
 

@@ -51,7 +51,7 @@ class Asker(AsyncClusterActor[list[int]]):
         if not world.healing and world.kernel.chance(0.15 if self._place[1] else 0.7):  # named actors start rarely
             try:
                 await self._follow(world.number())
-            except (PlannedError, HandlerFailed):
+            except PlannedError, HandlerFailed:
                 if world.may_fail_start(self._place):
                     raise
 
@@ -106,7 +106,7 @@ class Asker(AsyncClusterActor[list[int]]):
         try:
             async with asyncio.timeout(timeout if cancels else None):
                 outcome = await address.using(timeout=None if cancels else timeout).ask(message)
-        except (DeadlineExceeded, TimeoutError):
+        except DeadlineExceeded, TimeoutError:
             kernel.seen["asks cancelled" if cancels else "asks timed out"] += 1
             return
         except Exception as error:  # noqa: BLE001 - the rules judge it

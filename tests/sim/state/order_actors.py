@@ -75,7 +75,7 @@ class Trader:
             await self._perhaps_fail(job, "start")
             outcome = await (self._move(job) if job.source == "order" else self._sell(job))
             await self._perhaps_fail(job, "end")
-        except (HandlerFailed, RejectRecord):
+        except HandlerFailed, RejectRecord:
             self._truth.must_end(job, attempt)
             raise
         self.state.jobs[-1] = job.value, outcome

@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Coroutine
 from dataclasses import dataclass, field
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 from coterie.actors.errors import HandlerFailed, Retry
 from coterie.actors.messages import Publish
@@ -18,8 +18,6 @@ from coterie.durable.turns.turn import CallPhase
 from tests.sim.state import blocking
 from tests.sim.state.actor_hosts import PlannedError, Refused
 from tests.sim.state.step_rules import REFUSAL, Attempt, Leg, Payment
-
-T = TypeVar("T")
 
 ACCOUNTS = Random()  # each run seeds it
 
@@ -234,7 +232,7 @@ class NewBlockingPayer(BlockingPayer):
         return result_of(self._handle(order.value, key))
 
 
-def result_of(coroutine: Coroutine[Any, Any, T]) -> T:
+def result_of[T](coroutine: Coroutine[Any, Any, T]) -> T:
     try:
         coroutine.send(None)
     except StopIteration as end:

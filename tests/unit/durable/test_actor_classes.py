@@ -168,7 +168,7 @@ def test_a_union_is_no_factory():
 @pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are lazy from Python 3.14 on")
 def test_an_annotation_may_name_a_class_that_only_type_checkers_know():
     class Row(NamedTuple):
-        later: Later | None = None  # noqa: F821
+        later: Later | None = None
 
     @dataclass
     class Later:

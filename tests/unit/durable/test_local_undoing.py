@@ -32,7 +32,7 @@ class Cart(ClusterActor[int]):
         self.node.step("charge", service, "charge")
         try:
             self.node.using(give_up_after="2h").step("ship", service, "ship")
-        except (GaveUp, CallCancelled):
+        except GaveUp, CallCancelled:
             with contextlib.suppress(GaveUp):
                 self.node.using(give_up_after="1h").step("revoke", service, "revoke")
             self.node.step("refund", service, "refund")
@@ -57,7 +57,7 @@ class AsyncCart(AsyncClusterActor[int]):
         await self.node.step("charge", service, "charge")
         try:
             await self.node.using(give_up_after="2h").step("ship", service, "ship")
-        except (GaveUp, CallCancelled):
+        except GaveUp, CallCancelled:
             with contextlib.suppress(GaveUp):
                 await self.node.using(give_up_after="1h").step("revoke", service, "revoke")
             await self.node.step("refund", service, "refund")

@@ -36,7 +36,7 @@ def pays(**limits):
         await order.step("reserve")
         try:
             await order.step("card", **limits)
-        except (GaveUp, CallCancelled):
+        except GaveUp, CallCancelled:
             await order.step("void")
         await order.step("mail")
 

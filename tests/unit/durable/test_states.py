@@ -14,14 +14,13 @@ from decimal import Decimal
 from ipaddress import IPv4Address
 from pathlib import Path
 from threading import Event
-from typing import Any, Literal, NamedTuple, NotRequired, Required, TypedDict
+from typing import Any, Literal, NamedTuple, NotRequired, Required, TypeAliasType, TypedDict
 from zoneinfo import ZoneInfo
 
 import attrs
 import msgspec
 import pydantic
 import pytest
-from typing_extensions import TypeAliasType
 
 from coterie import ClusterActor, InvalidRequest, UndecodablePayload
 from coterie.durable.definition import ActorClass

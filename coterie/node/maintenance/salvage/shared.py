@@ -169,7 +169,7 @@ class _Builder:
                     data = encode_for_actor(screened, format_of(data)) if op in ACTOR_OPS else encode(screened)[1]
         try:
             return True, state.apply(self._index, op, data)
-        except (UnknownCommand, StorageError):
+        except UnknownCommand, StorageError:
             raise
         except Exception as error:  # noqa: BLE001
             # A running node also continues after a command has failed.

@@ -67,8 +67,8 @@ class Snapshot:
             value is self._value
             and list(map(len, self._containers)) == self._lengths
             and len(parts := gc.get_referents(*self._holders)) == len(self._parts)
-            and all(map(is_, parts, self._parts))
-            and all(map(is_, chain.from_iterable(self._dicts), self._keys))
+            and all(map(is_, parts, self._parts, strict=False))
+            and all(map(is_, chain.from_iterable(self._dicts), self._keys, strict=False))
         )
 
 
@@ -121,7 +121,7 @@ class Differences:
         classes = set(map(type, values))
         if len(classes) == 1 and len(others := set(map(type, copies))) == 1:
             self._alike(classes.pop(), others.pop(), values, copies, path)
-        elif not (classes <= _PLAIN and values == copies and all(map(is_, map(type, values), map(type, copies)))):
+        elif not (classes <= _PLAIN and values == copies and all(map(is_, map(type, values), map(type, copies), strict=False))):
             groups: dict[tuple[type, type], tuple[list[object], list[object]]] = {}
             for value, copy in zip(values, copies, strict=True):
                 group = groups.get(key := (type(value), type(copy))) or groups.setdefault(key, ([], []))
@@ -207,7 +207,7 @@ class Differences:
     def _mappings(self, values: Sequence[Mapping[object, object]], copies: Sequence[Mapping[object, object]], path: str) -> None:
         self._dicts += values
         factories = [_attribute("default_factory", each) if hasattr(values[0], "default_factory") else [] for each in (values, copies)]
-        if not all(map(same_factory, *factories)):
+        if not all(map(same_factory, *factories, strict=False)):
             raise Loss(f"{path} {_FACTORY}")
         keys = _flat(values)
         if keys != _flat(copies) or list(map(len, values)) != list(map(len, copies)):
@@ -320,7 +320,7 @@ def same_factory(one: object, other: object) -> bool:
         parts = attrgetter("__defaults__", "__kwdefaults__", "__closure__")
         return one.__code__ is other.__code__ and bool(parts(one) == parts(other))
     if isinstance(one, partial) and isinstance(other, partial):
-        same_arguments = len(one.args) == len(other.args) and all(map(same_factory, one.args, other.args))
+        same_arguments = len(one.args) == len(other.args) and all(map(same_factory, one.args, other.args, strict=False))
         return same_factory(one.func, other.func) and same_arguments and one.keywords == other.keywords
     return one is other or (type(one) is type(other) and one == other)
 

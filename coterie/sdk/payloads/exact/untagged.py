@@ -22,7 +22,7 @@ def untagged_reader(shape: Shape) -> Reader | None:
         return _validating(shape, partial(adapter.validate_json, **_by_name()))
     try:
         return reader(shape)
-    except (TypeError, RuntimeError):
+    except TypeError, RuntimeError:
         return None
 
 

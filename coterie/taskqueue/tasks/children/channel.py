@@ -67,7 +67,7 @@ class Channel:
             try:
                 while (offset := sum(sent)) < len(data):
                     # One call sends and counts, so no signal handler can run between the two.
-                    sent.extend(map(self._sock.send, [memoryview(data)[offset:]], [QUIETLY]))
+                    sent.extend(map(self._sock.send, [memoryview(data)[offset:]], [QUIETLY], strict=False))
             except OSError as error:
                 if isinstance(error, TimeoutError):  # The socket has no timeout, so a signal handler has raised this error.
                     raise

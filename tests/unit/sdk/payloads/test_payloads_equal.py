@@ -14,7 +14,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from decimal import Decimal
 from pathlib import Path, PurePath, PureWindowsPath
-from typing import Annotated, Any, Generic, Literal, NamedTuple, NewType, Optional, TypeVar
+from typing import Annotated, Any, Generic, Literal, NamedTuple, NewType, Optional, TypeAliasType, TypeVar
 from zoneinfo import ZoneInfo
 
 import attrs
@@ -26,7 +26,7 @@ import sqlmodel
 from django.utils.functional import lazy
 from pydantic import BaseModel, ConfigDict, Field
 from pydantic.alias_generators import to_camel
-from typing_extensions import TypeAliasType, TypedDict
+from typing_extensions import TypedDict
 
 from coterie import InvalidRequest, UndecodablePayload
 from coterie.sdk.payloads import decoder, encode, encoder
@@ -107,7 +107,7 @@ class Blue:
 
 @dataclass
 class Branch:
-    parts: "list[Branch | Card]"
+    parts: list[Branch | Card]
     kind: Literal["branch"] = "branch"
 
 
@@ -141,8 +141,8 @@ class Email(str):
 class Camel(BaseModel):
     model_config = ConfigDict(alias_generator=pydantic.AliasGenerator(serialization_alias=to_camel))
     max_users: int = 10
-    inner: "list[Camel]" = []
-    by_name: "dict[str, Camel | None]" = {}
+    inner: list[Camel] = []
+    by_name: dict[str, Camel | None] = {}
 
 
 class Swapped(BaseModel):
