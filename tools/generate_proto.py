@@ -5,20 +5,17 @@ It generates no service stubs, because our servers and clients also use JSON on 
 
 from __future__ import annotations
 
-import re
 import subprocess
 import sys
 import tempfile
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-# Generated code needs a protobuf runtime at least as new as its generator (here 5.29), so this must not be newer than the lower bound in pyproject.toml.
-GENERATOR = "grpcio-tools==1.71.0"
+# Generated code needs a protobuf runtime at least as new as its generator, so this must not be newer than the lower bound in pyproject.toml.
+GENERATOR = "grpcio-tools==1.86.1"
 ENVIRONMENT = ROOT / "build" / GENERATOR.replace("==", "-")
 FILES = ("client.proto", "cluster.proto", "node.proto")
 HERE = ROOT / "proto" / "generated"
-# Some runtimes of version 6 warn about code of version 5, which they support. The lower bound does the job of this check.
-VERSION_CHECK = re.compile(r"^from [^\n]* as _runtime_version\n|^_runtime_version\.Validate.*?^\)\n", re.MULTILINE | re.DOTALL)
 
 
 def generator() -> Path:
@@ -27,7 +24,7 @@ def generator() -> Path:
     if python.exists() and _run([str(python), "-c", "import grpc_tools"], check=False).returncode == 0:
         return python
     _run([sys.executable, "-m", "venv", "--clear", str(ENVIRONMENT)])
-    _run([str(python), "-m", "pip", "install", "--quiet", "--disable-pip-version-check", GENERATOR, "setuptools<81"])
+    _run([str(python), "-m", "pip", "install", "--quiet", "--disable-pip-version-check", GENERATOR])
     return python
 
 
@@ -45,7 +42,7 @@ def generate(into: Path) -> list[Path]:
         _run([str(python), "-m", "grpc_tools.protoc", "-I", str(tree / "in"), f"--python_out={out}", f"--pyi_out={out}", *names])
         written = [into / path.name for path in sorted((out / "coterie" / "proto").iterdir())]
         for path in written:
-            path.write_text(VERSION_CHECK.sub("", (out / "coterie" / "proto" / path.name).read_text()))
+            path.write_text((out / "coterie" / "proto" / path.name).read_text())
     return written
 
 

@@ -30,7 +30,7 @@ class JoinResponse(_message.Message):
     accepted: bool
     leader: str
     error: str
-    def __init__(self, accepted: bool = ..., leader: _Optional[str] = ..., error: _Optional[str] = ...) -> None: ...
+    def __init__(self, accepted: _Optional[bool] = ..., leader: _Optional[str] = ..., error: _Optional[str] = ...) -> None: ...
 
 class LeaveRequest(_message.Message):
     __slots__ = ("id",)
@@ -46,7 +46,7 @@ class LeaveResponse(_message.Message):
     accepted: bool
     error: str
     leader: str
-    def __init__(self, accepted: bool = ..., error: _Optional[str] = ..., leader: _Optional[str] = ...) -> None: ...
+    def __init__(self, accepted: _Optional[bool] = ..., error: _Optional[str] = ..., leader: _Optional[str] = ...) -> None: ...
 
 class AppWriteRequest(_message.Message):
     __slots__ = ("op", "data")

@@ -1,7 +1,8 @@
 from google.protobuf.internal import containers as _containers
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -55,7 +56,7 @@ class ReadIndexRequest(_message.Message):
     topic: str
     renews: str
     processes: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, lease: bool = ..., topic: _Optional[str] = ..., renews: _Optional[str] = ..., processes: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, lease: _Optional[bool] = ..., topic: _Optional[str] = ..., renews: _Optional[str] = ..., processes: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ReadIndexReply(_message.Message):
     __slots__ = ("commands", "by_lease", "failure", "topic", "renews_clients")
@@ -69,7 +70,7 @@ class ReadIndexReply(_message.Message):
     failure: Failure
     topic: str
     renews_clients: bool
-    def __init__(self, commands: _Optional[int] = ..., by_lease: bool = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., topic: _Optional[str] = ..., renews_clients: bool = ...) -> None: ...
+    def __init__(self, commands: _Optional[int] = ..., by_lease: _Optional[bool] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ..., topic: _Optional[str] = ..., renews_clients: _Optional[bool] = ...) -> None: ...
 
 class TransferRequest(_message.Message):
     __slots__ = ("id",)
@@ -123,7 +124,7 @@ class ForwardReply(_message.Message):
     ok: bool
     payload: bytes
     failure: Failure
-    def __init__(self, id: _Optional[int] = ..., ok: bool = ..., payload: _Optional[bytes] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ...) -> None: ...
+    def __init__(self, id: _Optional[int] = ..., ok: _Optional[bool] = ..., payload: _Optional[bytes] = ..., failure: _Optional[_Union[Failure, _Mapping]] = ...) -> None: ...
 
 class TopicAck(_message.Message):
     __slots__ = ("topic", "seq")
@@ -145,7 +146,7 @@ class AckBatch(_message.Message):
     acks: _containers.RepeatedCompositeFieldContainer[TopicAck]
     reads: int
     handler: HandlerReport
-    def __init__(self, node_id: _Optional[str] = ..., announce: bool = ..., acks: _Optional[_Iterable[_Union[TopicAck, _Mapping]]] = ..., reads: _Optional[int] = ..., handler: _Optional[_Union[HandlerReport, _Mapping]] = ...) -> None: ...
+    def __init__(self, node_id: _Optional[str] = ..., announce: _Optional[bool] = ..., acks: _Optional[_Iterable[_Union[TopicAck, _Mapping]]] = ..., reads: _Optional[int] = ..., handler: _Optional[_Union[HandlerReport, _Mapping]] = ...) -> None: ...
 
 class HandlerReport(_message.Message):
     __slots__ = ("troubles",)
@@ -163,7 +164,7 @@ class HandlerTrouble(_message.Message):
     errors: int
     error: str
     stuck: bool
-    def __init__(self, topic: _Optional[str] = ..., errors: _Optional[int] = ..., error: _Optional[str] = ..., stuck: bool = ...) -> None: ...
+    def __init__(self, topic: _Optional[str] = ..., errors: _Optional[int] = ..., error: _Optional[str] = ..., stuck: _Optional[bool] = ...) -> None: ...
 
 class AcksDone(_message.Message):
     __slots__ = ()
@@ -215,13 +216,13 @@ class HandlerPositions(_message.Message):
     node_id: str
     cursors: _containers.RepeatedCompositeFieldContainer[TopicCursor]
     known: bool
-    def __init__(self, node_id: _Optional[str] = ..., cursors: _Optional[_Iterable[_Union[TopicCursor, _Mapping]]] = ..., known: bool = ...) -> None: ...
+    def __init__(self, node_id: _Optional[str] = ..., cursors: _Optional[_Iterable[_Union[TopicCursor, _Mapping]]] = ..., known: _Optional[bool] = ...) -> None: ...
 
 class PositionsKept(_message.Message):
     __slots__ = ("first",)
     FIRST_FIELD_NUMBER: _ClassVar[int]
     first: bool
-    def __init__(self, first: bool = ...) -> None: ...
+    def __init__(self, first: _Optional[bool] = ...) -> None: ...
 
 class PositionsRequest(_message.Message):
     __slots__ = ("node_id", "ends")
@@ -229,7 +230,7 @@ class PositionsRequest(_message.Message):
     ENDS_FIELD_NUMBER: _ClassVar[int]
     node_id: str
     ends: bool
-    def __init__(self, node_id: _Optional[str] = ..., ends: bool = ...) -> None: ...
+    def __init__(self, node_id: _Optional[str] = ..., ends: _Optional[bool] = ...) -> None: ...
 
 class ShortfallRequest(_message.Message):
     __slots__ = ("cursors",)
@@ -243,7 +244,7 @@ class ShortfallReply(_message.Message):
     UNREADABLE_FIELD_NUMBER: _ClassVar[int]
     missing: int
     unreadable: bool
-    def __init__(self, missing: _Optional[int] = ..., unreadable: bool = ...) -> None: ...
+    def __init__(self, missing: _Optional[int] = ..., unreadable: _Optional[bool] = ...) -> None: ...
 
 class WarningReport(_message.Message):
     __slots__ = ("node_id", "warnings", "failed", "records")
@@ -255,7 +256,7 @@ class WarningReport(_message.Message):
     warnings: _containers.RepeatedScalarFieldContainer[str]
     failed: bool
     records: _containers.RepeatedCompositeFieldContainer[WarningRecord]
-    def __init__(self, node_id: _Optional[str] = ..., warnings: _Optional[_Iterable[str]] = ..., failed: bool = ..., records: _Optional[_Iterable[_Union[WarningRecord, _Mapping]]] = ...) -> None: ...
+    def __init__(self, node_id: _Optional[str] = ..., warnings: _Optional[_Iterable[str]] = ..., failed: _Optional[bool] = ..., records: _Optional[_Iterable[_Union[WarningRecord, _Mapping]]] = ...) -> None: ...
 
 class WarningRecord(_message.Message):
     __slots__ = ("code", "scope", "severity", "text", "detail", "reporter", "stands_for")
@@ -295,7 +296,7 @@ class CallBackReply(_message.Message):
     SUSPECT_FIELD_NUMBER: _ClassVar[int]
     closed: _containers.RepeatedScalarFieldContainer[str]
     suspect: bool
-    def __init__(self, closed: _Optional[_Iterable[str]] = ..., suspect: bool = ...) -> None: ...
+    def __init__(self, closed: _Optional[_Iterable[str]] = ..., suspect: _Optional[bool] = ...) -> None: ...
 
 class ClockRequest(_message.Message):
     __slots__ = ()
@@ -355,7 +356,7 @@ class StateReach(_message.Message):
     EMPTY_FIELD_NUMBER: _ClassVar[int]
     applied: int
     empty: bool
-    def __init__(self, applied: _Optional[int] = ..., empty: bool = ...) -> None: ...
+    def __init__(self, applied: _Optional[int] = ..., empty: _Optional[bool] = ...) -> None: ...
 
 class StateEnd(_message.Message):
     __slots__ = ("index", "term", "configuration_index", "configuration", "size")

@@ -1,7 +1,7 @@
 // For `quorum` alone, with the last minor version of hashicorp/raft that knows no pre-vote: go build -modfile=raft_1_6.mod ./quorum
 module coterie.test/interop
 
-go 1.25.0
+go 1.27.0
 
 require github.com/hashicorp/raft v1.6.1
 
