@@ -7,8 +7,10 @@ import textwrap
 import pytest
 
 from coterie.state.durable.commands import KeyCommit
+from tests.sim.programs.check import runs_of
 from tests.sim.programs.grammar import SERVICES, Program, Service
 from tests.sim.programs.process import Process
+from tests.sim.programs.waiting_grammar import waiting_programs
 from tests.sim.programs.world import HORIZON, Fault, World
 
 
@@ -64,3 +66,8 @@ def test_pauses_that_give_up_after_has_capped_still_vary(monkeypatch: pytest.Mon
     monkeypatch.setattr(World, "commit", note_pause)
     work_of('await step("ship", "breaks", give_up_after=6)', is_async=False)  # A plain method spends its pauses outside its process.
     assert len(set(pauses)) == 2 and all(300 <= pause <= 600 for pause in pauses)
+
+
+def test_the_history_has_a_dropped_signal_whichever_commit_is_lost() -> None:
+    (program,) = [each for each in waiting_programs() if each.id.startswith("23c8c2a7")]
+    assert {run.violation for run in runs_of(program)} == {""}

@@ -227,6 +227,8 @@ class Waits(OvertakenWaits):
                 wait.timeout_at = min(cursor.left[wait.id], self._now() + start.timeout)
         if isinstance(start, NodeWaitStart):
             start.was_used = cursor.has_used(wait.id)
+            if start.wanted.dropped:  # The attempt that has dropped the value may have been lost before its report.
+                self._turn.record_drop()
         # The earlier rules didn't store whether such an ask has timed out, or when a coroutine has cancelled it. So both may happen again.
         if isinstance(start, Asked) and cursor.is_unanswered(wait.id) and (start.timeout is None or not self.blocks):
             cursor.forget_end(wait.id, start.timeout)
