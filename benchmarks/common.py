@@ -29,7 +29,7 @@ def parser() -> argparse.ArgumentParser:
     options.add_argument("--scale", type=float, default=1.0)
     options.add_argument("--payload", type=int, default=PAYLOAD)
     options.add_argument("--levels", type=lambda text: [int(level) for level in text.split(",")], default=[level for level, _ in LEVELS])
-    options.add_argument("--profile", default="", choices=("", "threads", "cpu", "wall"))
+    options.add_argument("--profile", default="", choices=("", "threads"))
     options.add_argument("--follower", default="")
     options.add_argument("--directory", default="")
     return options

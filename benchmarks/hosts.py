@@ -16,15 +16,6 @@ from tests.support.ports import free_address
 from tests.support.processes.nodes import node_of
 
 ROOT = Path(__file__).parents[1]
-# Before 3.14, Python doesn't tell the system the names of threads. 15 is PR_SET_NAME, which keeps 15 bytes.
-NAME_THREADS = """
-import ctypes, threading
-prctl, begin = ctypes.CDLL(None).prctl, threading.Thread._bootstrap_inner
-def named(thread):
-    prctl(15, thread.name.rpartition("/")[2].encode())
-    begin(thread)
-threading.Thread._bootstrap_inner = named
-"""
 
 
 class Usage(NamedTuple):
@@ -41,7 +32,6 @@ def imports_of(checkout: Path) -> Iterator[Path]:
     with tempfile.TemporaryDirectory(prefix="imports-") as name:
         for package, source in (("coterie", checkout), ("benchmarks", ROOT), ("tests", ROOT)):
             Path(name, package).symlink_to(source.resolve() / package)
-        Path(name, "sitecustomize.py").write_text(NAME_THREADS)
         yield Path(name)
 
 
@@ -82,7 +72,8 @@ def thread_usage(pid: int) -> dict[str, Usage]:
         with contextlib.suppress(OSError):  # the thread has just ended
             status = dict(line.split(":\t", 1) for line in (thread / "status").read_text().splitlines() if ":\t" in line)
             nanoseconds = int((thread / "schedstat").read_text().split()[0])
-            found[thread.name] = Usage(status["Name"], nanoseconds / 1e9, int(status["voluntary_ctxt_switches"]))
+            name = status["Name"].rpartition("/")[2]  # The name of a node's thread begins with the id of the node.
+            found[thread.name] = Usage(name, nanoseconds / 1e9, int(status["voluntary_ctxt_switches"]))
     return found
 
 

@@ -73,7 +73,7 @@ class Site:
             self.apps[int(leader[1:]) - 1]("transfer", to=f"n{host + 1}")
 
     async def relay(self, port: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with contextlib.closing(writer), contextlib.suppress(OSError, asyncio.CancelledError):  # Python 3.11 logs a cancelled handler
+        with contextlib.closing(writer), contextlib.suppress(OSError):
             far_reader, far_writer = await asyncio.open_connection("127.0.0.1", port)
             await asyncio.gather(self._carry(reader, far_writer), self._carry(far_reader, writer))
 

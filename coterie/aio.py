@@ -47,7 +47,6 @@ from coterie.actors.messages import (
 from coterie.actors.messages.requests import RegisterOptions
 from coterie.actors.runtime import LightFuture, gather, run_in_thread
 from coterie.actors.runtime.durations import Duration
-from coterie.actors.runtime.timeouts import time_limit
 from coterie.broadcasts import AsyncListener, Broadcasts
 from coterie.caches import AsyncCache, Caches
 from coterie.durable.caller.naming import AsyncNaming
@@ -195,7 +194,7 @@ class AsyncCluster(AsyncNaming, ClusterBase):
     async def _registered(self) -> None:
         """Wait until all functions are registered, so they receive the next publish."""
         with contextlib.suppress(TimeoutError):
-            async with time_limit(REGISTER_PATIENCE):
+            async with asyncio.timeout(REGISTER_PATIENCE):
                 await resolved(gather(tuple(self._functions.receivers.registering)))
 
     async def register(

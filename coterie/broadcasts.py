@@ -13,7 +13,6 @@ from coterie.actors.errors import CoterieError, InvalidRequest, UndecodablePaylo
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.arguments import whole
 from coterie.actors.runtime.durations import LONGEST, Duration, seconds
-from coterie.actors.runtime.timeouts import time_limit
 from coterie.sdk.actor_call import warn_of_bypass
 from coterie.sdk.calls import shutdown
 from coterie.sdk.futures import resolved
@@ -171,10 +170,12 @@ class AsyncListener(_ListenerBase[T], AsyncIterator[T]):
 
     async def get(self, timeout: Duration | None = None) -> T:
         """Return the next message. See `Listener.get`."""
+        import asyncio
+
         until = self._deadline(timeout)
         await self._opened()
         try:
-            async with time_limit(None if until is None else until - time.monotonic()):
+            async with asyncio.timeout(None if until is None else until - time.monotonic()):
                 return await anext(self)
         except TimeoutError:
             raise self._timed_out(timeout) from None

@@ -273,7 +273,8 @@ class _Canceller:
         only_ours = self._task.uncancel() <= self._before
         if not isinstance(error, asyncio.CancelledError):
             try:
-                await asyncio.sleep(0)  # before Python 3.13, a cancellation that has not arrived yet would hit the next `await`
+                # `uncancel` withdraws a pending cancellation only if the task counts no other. It must not hit the next `await`.
+                await asyncio.sleep(0)
             except asyncio.CancelledError:
                 if not only_ours:
                     raise

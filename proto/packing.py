@@ -14,7 +14,7 @@ from coterie.proto.errors import WireError
 from coterie.proto.gomsgpack import check_parts
 
 # Creates a `Packer` for small values. With the default buffer of 256 KiB, packing takes twice as long.
-small_packer: Final = functools.partial(msgpack.Packer, buf_size=512) if msgpack.version >= (1, 1) else msgpack.Packer
+small_packer: Final = functools.partial(msgpack.Packer, buf_size=512)
 
 
 def pack(value: object) -> bytes:

@@ -302,7 +302,7 @@ class GrpcServer:
                 pool, serve = self._streams, self._client_stream(method)
             case "server_stream" | "bidi":
                 pool, serve = self._streams, self._server_stream(method)
-        serve.experimental_thread_pool = pool  # type: ignore[attr-defined]  # grpcio reads this attribute since version 1.23
+        serve.experimental_thread_pool = pool  # type: ignore[attr-defined]  # grpcio reads this attribute
         one_reply = method.kind not in ("server_stream", "bidi")
         return (grpc.stream_unary_rpc_method_handler if one_reply else grpc.stream_stream_rpc_method_handler)(serve)
 

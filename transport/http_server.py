@@ -17,7 +17,7 @@ from typing import Any, Final, cast
 
 import h11
 import uvicorn
-from starlette.responses import JSONResponse, StreamingResponse
+from starlette.responses import StreamingResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
@@ -44,10 +44,6 @@ STOP_TIMEOUT: Final = 1
 STOP_POLL: Final = 0.01
 TLS_SHUTDOWN_TIMEOUT: Final = 1.0
 START_TIMEOUT: Final = 10.0
-
-_H11_VERSION: Final[str] = h11.__version__  # type: ignore[attr-defined]  # it is missing in `__all__`
-# These versions accept any two bytes after a chunk, so they and a proxy can disagree on where a request ends (CVE-2025-43859).
-_CHUNKS_ARE_UNSAFE: Final = _H11_VERSION.startswith(("0.14.", "0.15."))
 
 # uvicorn logs a warning for each malformed request. We count such requests ourselves, so log only uvicorn's errors.
 _WIRE_LOG: Final = logging.getLogger("coterie.transport.http")
@@ -140,19 +136,6 @@ class Bodies:
             raise BodyTooSlow(f"the body did not arrive within {BODY_TIMEOUT} s") from None
 
 
-def _refusing_chunks(app: ASGIApp) -> ASGIApp:
-    """Answer a chunked request with 411, and end its connection."""
-    error = f"h11 {_H11_VERSION} can't read a chunked body safely; send Content-Length, or install h11 0.16 or later on the node"
-
-    async def guarded(scope: Scope, receive: Receive, send: Send) -> None:
-        if any(name == b"transfer-encoding" for name, _ in scope["headers"]):
-            await JSONResponse({"error": error}, 411, {"Connection": "close"})(scope, receive, send)
-        else:
-            await app(scope, receive, send)
-
-    return guarded
-
-
 class HttpServer:
     """Serves an ASGI application from its construction until `close`.
 
@@ -203,7 +186,7 @@ class HttpServer:
             return _TlsHandshake(tls, connections, Protocol.limit, lambda: Protocol(**arguments), complain, head_timeout)
 
         config = _Config(
-            _refusing_chunks(within_budget) if _CHUNKS_ARE_UNSAFE else within_budget,
+            within_budget,
             http=Protocol if tls is None else cast(Any, handshake),
             ws="none",
             loop="asyncio",

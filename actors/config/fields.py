@@ -70,10 +70,7 @@ def duration(value: Duration) -> float:
 
 
 def check_durations(_: type, declared: list[attrs.Attribute[Any]]) -> list[attrs.Attribute[Any]]:
-    """Give each duration a converter that knows the field's name and default.
-
-    `attrs.Converter` would need attrs 24.1.
-    """
+    """Give each duration a converter that knows the field's name and default."""
     unchecked: object = duration  # The stubs of attrs don't know that a converter can be a function.
     return [each.evolve(converter=functools.partial(_to_seconds, each)) if each.converter is unchecked else each for each in declared]
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import tempfile
-from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -93,8 +92,7 @@ def _open_mapped(data: Path, layout: Layout, map_bytes: int, **more: Any) -> lmd
     memory = "/dev/shm"
     with tempfile.TemporaryDirectory(prefix="coterie-", dir=memory if os.access(memory, os.W_OK | os.X_OK) else None) as directory:
         (Path(directory) / DATA_FILE).symlink_to(data)
-        opener = partial(
-            lmdb.open,
+        return lmdb.open(
             directory,
             map_size=map_bytes,
             max_dbs=len(layout.all_databases),
@@ -104,15 +102,10 @@ def _open_mapped(data: Path, layout: Layout, map_bytes: int, **more: Any) -> lmd
             # Without read-ahead, a follower with a cold cache reads a backlog page by page, falls behind the others, and can lose its
             # leases.
             readahead=True,
+            # py-lmdb has two engines, and an environment variable can select the newer one. Our files have the format of LMDB 0.9.
+            lib_version=0,
             **more,
         )
-        # py-lmdb 3 has two engines, and an environment variable can select the newer one. All py-lmdb versions since 1.6 read the format
-        # of the older engine.
-        if hasattr(lmdb.Environment, "lib_version"):
-            return opener(lib_version=0)
-        if lmdb.version()[:2] != (0, 9):
-            raise lmdb.Error(f"this py-lmdb is built with LMDB {lmdb.version()}, but coterie needs the file format of LMDB 0.9")
-        return opener()
 
 
 def missing_bytes(file: Path, engine: lmdb.Environment) -> int:

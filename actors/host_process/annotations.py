@@ -1,8 +1,7 @@
-"""Reads the application's annotations and type parameters alike on each Python."""
+"""Reads the application's annotations and type parameters."""
 
 from __future__ import annotations
 
-# From 3.14 on, an annotation without quotes may name a class that is defined later, or only for type checkers.
 import annotationlib
 import inspect
 from abc import ABC, ABCMeta
@@ -10,6 +9,7 @@ from functools import partial
 from types import GenericAlias, new_class
 from typing import Any, Generic, cast, get_args
 
+# An annotation without quotes may name a class that is defined later, or only for type checkers.
 written_signature = partial(inspect.signature, annotation_format=annotationlib.Format.FORWARDREF)
 written_annotations = partial(annotationlib.get_annotations, format=annotationlib.Format.FORWARDREF)
 

@@ -1,7 +1,7 @@
 """Sets context variables for a block, without ever setting one in a finalizer.
 
 The garbage collector closes a dropped coroutine or generator in whichever context happens to run, and its blocks end with GeneratorExit.
-A change of a variable there would reach unrelated code, and can crash Python 3.11.
+A change of a variable there would reach unrelated code.
 """
 
 from __future__ import annotations

@@ -97,20 +97,6 @@ def new_queue() -> queue.SimpleQueue[Any]:
     return queue.SimpleQueue() if patcher() else _queue.SimpleQueue()
 
 
-def take[T](items: queue.SimpleQueue[T], timeout: float | None) -> T:
-    """Like `items.get(timeout=timeout)`, which can wait for ever on Python 3.11.
-
-    The wait can still last until the next item if a signal handler or a second reader uses up its time. A `Bell` has no such flaw.
-    """
-    # After a `put`, that call first takes the queue's free lock, and computes the rest of its time. If the thread was held up until
-    # the rest is negative, it waits without a limit. `get_nowait` takes that lock safely.
-    try:
-        return items.get_nowait()
-    except queue.Empty:
-        pass
-    return items.get(timeout=timeout)
-
-
 class Bell:
     """Wakes one waiting thread. Any thread or signal handler may ring it."""
 

@@ -306,7 +306,7 @@ class Actor(pykka.ThreadingActor, Generic[Message]):
                         item = inbox.get()
                     else:
                         wait = when - time.monotonic()
-                        item = green.take(inbox, wait) if wait > 0 else inbox.get_nowait()
+                        item = inbox.get(timeout=wait) if wait > 0 else inbox.get_nowait()
                 except queue.Empty:
                     pass
                 with self._actor_turn:

@@ -8,7 +8,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Generator, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any, TypeVar
 
 import pykka
 
@@ -18,14 +18,7 @@ from coterie.actors.runtime.long_waits import LONG_WAIT, notifier
 from coterie.transport.interruptions import is_interruption, raise_if_interrupted
 from coterie.transport.logs import Log
 
-if TYPE_CHECKING:
-    from typing import TypeVar
-
-    T = TypeVar("T", default=Any)
-else:
-    from typing import TypeVar
-
-    T = TypeVar("T")  # A type variable can have no default before Python 3.13.
+T = TypeVar("T", default=Any)
 
 LOG = Log("coterie.future")
 

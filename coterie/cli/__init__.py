@@ -26,9 +26,6 @@ __all__ = ["app", "commands", "main"]
 
 app: Any
 
-# click 8.1 lacks this error. It prints the help itself.
-_NO_COMMAND = (click.exceptions.NoArgsIsHelpError,) if hasattr(click.exceptions, "NoArgsIsHelpError") else ()
-
 
 @click.group(
     name="coterie",
@@ -255,7 +252,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
 def _run(command: click.Command, arguments: list[str], name: str) -> int:
     try:
         code = command.main(arguments, prog_name=name, standalone_mode=False)
-    except _NO_COMMAND as error:
+    except click.exceptions.NoArgsIsHelpError as error:
         click.echo(error.format_message(), err=True)
         return FAILED
     except click.BadParameter as error:

@@ -39,7 +39,7 @@ def _refuse_dash(ctx: click.Context | None, param: click.Parameter | None, value
     return value
 
 
-class Size(click.ParamType):  # type: ignore[type-arg]  # generic only in newer versions of click
+class Size(click.ParamType[int]):
     """Bytes above zero, such as `512MB`."""
 
     name = "size"

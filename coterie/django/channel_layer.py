@@ -27,7 +27,6 @@ from coterie.actors.host_process import forks
 from coterie.actors.runtime import LightFuture, run_in_thread
 from coterie.actors.runtime.arguments import whole
 from coterie.actors.runtime.durations import Duration, seconds
-from coterie.actors.runtime.timeouts import time_limit
 from coterie.cluster import broadcasts_of, connector_of
 from coterie.django.loading import project_cluster
 from coterie.mesh.broadcasts.messages import MAX_MESSAGE, RESERVED, DiscardKept, SendToOne
@@ -428,7 +427,7 @@ class ChannelLayer(BaseChannelLayer):
         try:
             data = pack((kind, channel, group, process.token, request))
             if await resolved(process.hub.broadcast(self.name_of("process", _owner(channel)), data)):
-                async with time_limit(OWNER_PATIENCE):
+                async with asyncio.timeout(OWNER_PATIENCE):
                     await resolved(confirmed)
         except TimeoutError:  # no error, since Channels lets a group have channels that have ended
             LOG.warning(

@@ -3,19 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Coroutine
-from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar
+from typing import Any, ParamSpec, Protocol, TypeVar
 from uuid import UUID
-
-if TYPE_CHECKING:
-    import typing_extensions
-
-    A_co = typing_extensions.TypeVar("A_co", covariant=True, default=Any)
-    S_co = typing_extensions.TypeVar("S_co", covariant=True, default=Any)
-    R_co = typing_extensions.TypeVar("R_co", covariant=True, default=Any)
-else:
-    S_co = TypeVar("S_co", covariant=True)  # `typing.TypeVar` takes no default before Python 3.13.
-    R_co = TypeVar("R_co", covariant=True)
-    A_co = TypeVar("A_co", covariant=True)
 
 A = TypeVar("A")
 M = TypeVar("M")
@@ -24,6 +13,9 @@ S = TypeVar("S")
 T = TypeVar("T")
 M_contra = TypeVar("M_contra", contravariant=True)
 M_co = TypeVar("M_co", covariant=True)
+A_co = TypeVar("A_co", covariant=True, default=Any)
+R_co = TypeVar("R_co", covariant=True, default=Any)
+S_co = TypeVar("S_co", covariant=True, default=Any)
 
 Key = str | int | UUID
 Awaited = Coroutine[Any, Any, T]  # Calling an `async def` function returns this type.

@@ -59,7 +59,7 @@ class Departure:
 
     def _commit_state(self) -> None:
         """Store the shared state, so that the next start has little to replay."""
-        # A commit needs a thread. Since Python 3.12, an interpreter that is exiting starts none.
+        # A commit needs a thread. An interpreter that is exiting starts none.
         if self._components.stores and self._components.saves_cache and threading.main_thread().is_alive():
             self._components.replication.state.ask(StoreState(applied_only=True), timeout=STOP_PATIENCE)
 

@@ -330,7 +330,7 @@ class Components:
         save = partial(self._saved_cache.save, self._cache_actor.detach())
         try:
             saving = run_in_thread(f"{self.config.node_id}/stopping", save)
-        except RuntimeError:  # Since Python 3.12, an interpreter that is exiting starts no thread.
+        except RuntimeError:  # An interpreter that is exiting starts no thread.
             save()
         else:
             saving.get(timeout=SAVE_PATIENCE)

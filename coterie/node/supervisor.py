@@ -320,7 +320,7 @@ class Supervisor(Actor[SupervisorMessage]):
             run_in_thread(f"{self.node}/stopping", self._note_stop).get(timeout=DISK_PATIENCE)
         except pykka.Timeout:
             pass
-        except RuntimeError:  # Since Python 3.12, an interpreter that is exiting starts no thread.
+        except RuntimeError:  # An interpreter that is exiting starts no thread.
             self._note_stop()
         if self._interpreter is not None:
             self._interpreter.stop()

@@ -11,7 +11,7 @@ import threading
 import time
 from collections.abc import Callable
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Never, Self, cast, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Never, Self, TypeVar, cast, overload
 
 import attrs
 import pykka
@@ -39,15 +39,9 @@ from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 from coterie.transport.logs import Log
 
 if TYPE_CHECKING:
-    from typing import TypeVar
-
     from coterie.actors.event_bus import EventStream
 
-    S = TypeVar("S", bound="ClusterSupervisor", default=Any)
-else:
-    from typing import TypeVar
-
-    S = TypeVar("S")  # it has no default before Python 3.13
+S = TypeVar("S", bound="ClusterSupervisor", default=Any)
 
 LOG: Final = Log("coterie.supervisor")
 USAGE: Final = "ClusterSupervisor.start takes one argument, a Config; a subclass passes it to super().__init__"

@@ -43,8 +43,6 @@ def checkout(commit: str, root: Path) -> Path:
     if archive.returncode:
         pytest.skip(f"this takes a git clone that has commit {commit}: {archive.stderr.decode().strip()}")
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
-        # Python 3.11.2 has no filters and ignores this attribute. Later versions warn if no filter is chosen.
-        files.extraction_filter = getattr(tarfile, "data_filter", None)
         files.extractall(root)
     for part in ("actors", "proto", "transport"):
         (root / "coterie" / part).unlink(missing_ok=True)

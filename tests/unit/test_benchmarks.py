@@ -135,21 +135,10 @@ def test_busy_process_is_awaited_and_killed_with_a_warning_after_the_timeout(cap
 @pytest.mark.long
 @pytest.mark.timeout(300)
 def test_profile_names_the_threads() -> None:
-    done = benchmark("benchmarks.profile", "raft", "--scale", "0.01", "--levels", "1024", "--how", "threads", timeout=280)
+    done = benchmark("benchmarks.profile", "raft", "--scale", "0.01", "--levels", "1024", timeout=280)
     assert done.returncode == 0, done.stderr
     assert "== leader n1" in done.stderr
     assert "n1/raft" in done.stderr
-
-
-@pytest.mark.long
-@pytest.mark.skipif(sys.version_info >= (3, 12), reason="since Python 3.12 cProfile watches one thread of a process only")
-@pytest.mark.timeout(300)
-def test_profile_names_the_functions_of_each_thread() -> None:
-    done = benchmark("benchmarks.profile", "raft", "--scale", "0.01", "--levels", "1024", "--how", "wall", timeout=280)
-    assert done.returncode == 0, done.stderr
-    assert "== leader n1" in done.stderr
-    assert "== follower n3" in done.stderr
-    assert "-- n1/raft\n" in done.stderr
 
 
 def test_json_output_has_the_machine_figures_and_targets(tmp_path: Path) -> None:

@@ -7,7 +7,6 @@ import pydoc
 import re
 import subprocess
 import sys
-from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
@@ -105,8 +104,7 @@ print(*sys.modules)
 
 def test_a_service_loads_no_features_that_it_does_not_use(tmp_path: Path) -> None:
     done = subprocess.run([sys.executable, "-c", SERVICE, str(tmp_path / "n1")], timeout=120, check=True, capture_output=True, text=True)
-    of_opentelemetry = {"asyncio", "ssl"} if version("opentelemetry-api") == "1.25.0" else set()  # our lowest version imports them
-    assert {*ONLY_WHEN_USED, "grpc", "lmdb", "uvicorn"} & set(done.stdout.split()) == of_opentelemetry
+    assert {*ONLY_WHEN_USED, "grpc", "lmdb", "uvicorn"} & set(done.stdout.split()) == set()
 
 
 def test_supervisor_loads_tls_and_go_modules_only_when_needed() -> None:

@@ -75,7 +75,7 @@ def is_in_failed_block(task: asyncio.Task[Any], earlier_cancels: int) -> bool:
     """Return whether a task belongs to a task group whose own block has raised.
 
     Args:
-        earlier_cancels: The `cancelling()` of its creator when the task was created. Before Python 3.13, a failed group leaves one.
+        earlier_cancels: The `cancelling()` of its creator when the task was created. A cancellation that it has caught stays counted.
     """
     owners = (getattr(callback, "__self__", None) for callback in _callbacks_of(task))
     groups: list[Any] = [each for each in owners if isinstance(each, asyncio.TaskGroup)]

@@ -108,12 +108,6 @@ class _Address(Generic[M_contra, R_co, S_co, A_co]):
         def __getattr__(self, name):
             raise no_attribute(self, name)
 
-        def __class_getitem__(cls, types):
-            """Let the types of reply and state be optional, as for type checkers."""
-            given = types if isinstance(types, tuple) else (types,)
-            missing = len(cls.__parameters__) - len(given)
-            return super().__class_getitem__(given + (Any,) * missing)
-
     def using(self, *, timeout: Duration | None = None, message_id: str | UUID | None = None, on_commit: bool | None = None) -> Self:
         """Return this address with options for its calls.
 

@@ -16,7 +16,6 @@ from coterie.actors.errors import CoterieError, InvalidRequest
 from coterie.actors.host_process import forks
 from coterie.actors.runtime import LightFuture, clock
 from coterie.actors.runtime.durations import LONGEST, Duration, seconds
-from coterie.actors.runtime.timeouts import time_limit
 from coterie.durable.caller.sending import is_known
 from coterie.durable.following import reading
 from coterie.durable.following.positions import Position, T_co
@@ -180,8 +179,10 @@ class AsyncFollower(_Follower[T_co]):
 
     async def get(self, timeout: Duration | None = None) -> T_co:
         """Return the next item. See `Follower.get`."""
+        import asyncio
+
         try:
-            async with time_limit(_seconds(timeout)):
+            async with asyncio.timeout(_seconds(timeout)):
                 while (read := self._advance()) is not None:
                     await read
         except TimeoutError:

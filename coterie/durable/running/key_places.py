@@ -54,7 +54,7 @@ class Threads:
     def _next(self) -> tuple[Job, Job] | None:
         while True:
             try:
-                if (jobs := green.take(self._jobs, 0.01 if self._closed else IDLE_TIME)) is not None:
+                if (jobs := self._jobs.get(timeout=0.01 if self._closed else IDLE_TIME)) is not None:
                     return jobs
             except queue.Empty:
                 pass

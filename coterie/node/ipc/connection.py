@@ -650,8 +650,7 @@ class DirectConnection:
         finally:
             self._asked = ()
             if not intact:
-                # The connection closes before another thread can ask, since msgpack below 1.2.1 may crash if it keeps decoding after an
-                # error.
+                # The connection closes before another thread can ask, since the rest of its stream can't be trusted.
                 self.close()
             self._lock.release()
             if self.closed:

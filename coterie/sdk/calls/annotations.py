@@ -45,7 +45,7 @@ class Annotations:
         Raises:
             UnresolvedAnnotation: The message has the cause and the remedy.
         """
-        # The signature is read again, because Python 3.14 evaluates as many annotations as it can on each read.
+        # The signature is read again, because Python evaluates as many annotations as it can on each read.
         signature = signature_of(self._function)
         written = signature.return_annotation if name == RESULT else signature.parameters[name].annotation
         if written is Parameter.empty:

@@ -11,11 +11,9 @@ import asyncio
 import contextlib
 import sys
 from collections.abc import Callable, Iterator
-from typing import Any, Final
+from typing import Any
 
 from coterie.actors.host_process import green
-
-_TASK_IS_PER_THREAD: Final = sys.version_info >= (3, 14)  # Before 3.14, Python keeps the current task for each loop.
 
 
 class _Tracer:
@@ -46,7 +44,7 @@ class _Tracer:
         self._is_inside = not self._is_inside
         running = asyncio._get_running_loop()  # asyncio exports these functions for code that implements event loops.
         task = None
-        if _TASK_IS_PER_THREAD and running is not None and (task := asyncio.current_task(running)) is not None:
+        if running is not None and (task := asyncio.current_task(running)) is not None:
             asyncio._leave_task(running, task)
         asyncio._set_running_loop(self._hidden)
         if self._hidden is not None and self._hidden_task is not None:

@@ -152,7 +152,7 @@ class ThreadPool:
     def _sleep(self, bell: _Bell) -> bool:
         """Wait until a call needs this thread. Returns False if the thread should end."""
         try:
-            green.take(bell, 0 if self._closed else IDLE_TIME)
+            bell.get(timeout=0 if self._closed else IDLE_TIME)
         except queue.Empty:
             return False
         return not self._closed
@@ -189,7 +189,7 @@ class OnEventLoop:
         check_at = 0.0
         while True:
             try:
-                if (call := green.take(self._calls, LOOP_CHECK if self._running else None)) is None:
+                if (call := self._calls.get(timeout=LOOP_CHECK if self._running else None)) is None:
                     return
                 contextvars.Context().run(self._begin, *call)  # With a new context, no call sees the variables of an earlier call.
             except queue.Empty:

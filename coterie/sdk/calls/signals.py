@@ -21,8 +21,7 @@ def subprocess_usage() -> object:
 
 def subprocess_has_ended(usage: object) -> bool:
     """Return whether a subprocess has ended since `subprocess_usage` returned this."""
-    # There may be no subprocess, and macOS lacks `os.waitid` before Python 3.13.
-    with contextlib.suppress(ChildProcessError, AttributeError):
+    with contextlib.suppress(ChildProcessError):  # There may be no subprocess.
         # This finds an ended subprocess that nobody has waited for, as happens after a broken pipe.
         if os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None:
             return True

@@ -105,7 +105,7 @@ class Dialler:
                 begin(address, partial(self._greet, host, address, tls, token))
                 next_at = time.monotonic() + STAGGER
             try:
-                target, attempt = green.take(outcomes, max(0.0, next_at - time.monotonic()) if waiting else None)
+                target, attempt = outcomes.get(timeout=max(0.0, next_at - time.monotonic()) if waiting else None)
             except queue.Empty:
                 continue
             del running[target]

@@ -36,7 +36,7 @@ from coterie.sdk.payloads.writing import AS_TEXT, write
 
 Reader = Callable[[Any], Any]  # A reader takes bytes or `msgspec.Raw`.
 
-MISMATCH: Final = (ValueError, TypeError, msgspec.DecodeError)  # In msgspec 0.20, `DecodeError` is not a ValueError.
+MISMATCH: Final = (ValueError, TypeError)  # The `DecodeError` of msgspec is a ValueError.
 
 read_json: Final = msgspec.json.Decoder().decode
 # This reader leaves fractions as they were written, since a `Decimal` may have more digits than a float.
@@ -143,7 +143,7 @@ class _Readers:
         try:
             if all(map(is_model, of_pydantic)):  # msgspec would ignore the validators and some defaults of pydantic's dataclasses.
                 return msgspec.json.Decoder(shape.hint, dec_hook=_other).decode
-        except TypeError, KeyError:  # msgspec 0.20 raises KeyError for a field of attrs without an annotation.
+        except TypeError:
             # pydantic reads a union of models, but wouldn't validate tables.
             if not of_pydantic or any(map(is_table, of_pydantic)):
                 if (assembled := self._assembled(shape)) is None:

@@ -85,7 +85,7 @@ class Shape:
 
     @property
     def is_class(self) -> bool:
-        return self.cls is not Union and isinstance(self.cls, type)  # `Union` is a class from Python 3.14 on.
+        return self.cls is not Union and isinstance(self.cls, type)  # `Union` is a class too.
 
     @property
     def is_row(self) -> bool:

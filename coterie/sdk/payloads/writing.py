@@ -57,7 +57,7 @@ def _is_a(value: Any, module: str, cls: str) -> bool:
 
 def _other(value: Any) -> Any:
     """Return a replacement for a value that msgspec or pydantic can't write."""
-    if isinstance(value, AS_TEXT) or type(value) is str:  # msgspec 0.20 passes the text of an enum that is a key.
+    if isinstance(value, AS_TEXT):
         return str(value)
     if type(replacement := plain(value)) is not type(value):
         return replacement

@@ -26,7 +26,6 @@ from coterie.actors.errors import (
 )
 from coterie.actors.host_process import forks, green
 from coterie.actors.runtime import clock
-from coterie.actors.runtime.timeouts import time_limit
 from coterie.mesh.cache import calls as cache_calls
 from coterie.mesh.cache import messages as wire
 from coterie.mesh.cache.calls import Caller, Steps, batches
@@ -222,7 +221,7 @@ class CacheClient:
                 asked = link.ask(step, block=False)
                 try:
                     try:
-                        async with time_limit(step.timeout):
+                        async with asyncio.timeout(step.timeout):
                             answer = await resolved(asked)
                     except TimeoutError:  # The time may have run out only because the loop was blocked.
                         answer = asked.get() if asked.done else DeadlineExceeded("the node did not answer")

@@ -131,9 +131,9 @@ class _BriefWait(NamedTuple):
 
     async def wait(self, began: float) -> None:
         with IMPORTING:  # The import is local, so that a service without coroutines never loads asyncio.
-            from coterie.actors.runtime.timeouts import time_limit
+            import asyncio
         with contextlib.suppress(TimeoutError):
-            async with time_limit(max(0.0, began + self.patience - time.monotonic())):
+            async with asyncio.timeout(max(0.0, began + self.patience - time.monotonic())):
                 await gather([self.verdict])
         self.end()
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import fcntl
 import os
@@ -13,11 +12,9 @@ import socket
 import subprocess
 import sys
 import tempfile
-import tomllib
 from pathlib import Path
 
 import pytest
-from packaging.specifiers import SpecifierSet
 
 from coterie.actors.disk.flush import flush
 from coterie.actors.messages import Publish
@@ -159,16 +156,6 @@ def test_an_unlimited_number_of_files_may_have_a_lower_limit(monkeypatch):
 def test_windows_is_pointed_to_wsl(monkeypatch):
     with monkeypatch.context() as windows, pytest.raises(ImportError, match=r"^coterie does not run on Windows.*WSL"):
         windows.setattr(sys, "platform", "win32")
-        runpy.run_path(str(ROOT / "coterie" / "__init__.py"))
-
-
-@pytest.mark.parametrize(("version", "is_refused"), [("3.11.2", False), ("3.12.0", True), ("3.12.2", True), ("3.12.3", False)])
-def test_the_installer_and_the_import_refuse_the_same_pythons(monkeypatch, version, is_refused):
-    required = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["requires-python"]
-    assert SpecifierSet(required).contains(version) is not is_refused
-    refusal = pytest.raises(ImportError, match=f"^coterie does not run on Python {version}.*3.12.3 or later")
-    with refusal if is_refused else contextlib.nullcontext(), monkeypatch.context() as other:
-        other.setattr(sys, "version_info", (*map(int, version.split(".")), "final", 0))
         runpy.run_path(str(ROOT / "coterie" / "__init__.py"))
 
 

@@ -204,9 +204,7 @@ def in_typer(*arguments: str) -> Any:
 def in_click(*arguments: str) -> Any:
     application = click.Group("service")
     application.add_command(cli.commands, "cluster")
-    runner = CliRunner()
-    runner.mix_stderr = False  # for click 8.1
-    return runner.invoke(application, ["cluster", *arguments])
+    return CliRunner().invoke(application, ["cluster", *arguments])
 
 
 @pytest.mark.parametrize("mounted", [in_typer, in_click])

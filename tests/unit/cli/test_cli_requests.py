@@ -6,7 +6,6 @@ import json
 import subprocess
 import sys
 from collections.abc import Iterator
-from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
@@ -458,9 +457,6 @@ def test_watch_draws_tables_on_a_terminal(servers: Servers, clusterctl: Any) -> 
 # -- what goes wrong --------------------------------------------------------------------------------------------------------------
 
 
-OLD_CLICK = version("click").startswith("8.1.")  # it words its errors differently
-
-
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [
@@ -473,12 +469,12 @@ OLD_CLICK = version("click").startswith("8.1.")  # it words its errors different
         (("status", "--addr", ","), "give the management address of a node"),
         (("status", "--output", "xml"), "'xml' is not one of 'table', 'json'"),
         (("status", "--mgmt-proto", "ftp"), "'ftp' is not one of 'http', 'grpc'"),
-        (("status", "--bogus"), "No such option: --bogus" if OLD_CLICK else "No such option '--bogus'"),
-        (("status", "--timout", "1s"), "--timeout)" if OLD_CLICK else "'--timeout'"),
+        (("status", "--bogus"), "No such option '--bogus'"),
+        (("status", "--timout", "1s"), "'--timeout'"),
         (("status", "--count", "2"), "--count requires --watch"),
         (("status", "--watch=0s"), "--watch '0s': give a duration above zero"),
         (("members", "--addr", "127.0.0.1:1"), "127.0.0.1:1 cannot be reached"),
-        (("sttus",), "No such command 'sttus'" if OLD_CLICK else "Did you mean 'status'?"),
+        (("sttus",), "Did you mean 'status'?"),
         (("publish",), "Missing argument 'TOPIC'"),
         (("publish", "t", "@/no/such/file"), "@/no/such/file: No such file or directory; give @ and the path of a file"),
         (("publish", "t", "x", "--header", "novalue"), "--header 'novalue': give NAME=VALUE"),

@@ -2,7 +2,6 @@
 
 import asyncio
 import gc
-import sys
 import weakref
 from abc import ABC, ABCMeta, abstractmethod
 from collections import defaultdict
@@ -165,7 +164,6 @@ def test_a_union_is_no_factory():
     assert LocalActor(Names).state.default_factory is None
 
 
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are lazy from Python 3.14 on")
 def test_an_annotation_may_name_a_class_that_only_type_checkers_know():
     class Row(NamedTuple):
         later: Later | None = None

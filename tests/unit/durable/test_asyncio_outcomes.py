@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import sys
 import threading
 
 import pytest
@@ -372,8 +371,6 @@ def test_awaiting_a_cancelled_task_of_a_failed_gather_names_the_remedy(story):
 @pytest.mark.parametrize("follows_failed_group", [False, True])
 @pytest.mark.parametrize("cause", ["error", "error after a step", "error of the block", "error and cancel", "race", "timeout"])
 def test_only_an_error_lets_the_next_step_wait_for_the_thread_of_a_cancelled_one(story, cause, follows_failed_group):
-    if cause == "timeout" and follows_failed_group and sys.version_info < (3, 11, 3):
-        pytest.skip("this Python's asyncio.timeout raises CancelledError after a failed task group, also without coterie")
     is_running = threading.Event()
     may_end = threading.Event()
     has_ended = threading.Event()
@@ -392,7 +389,7 @@ def test_only_an_error_lets_the_next_step_wait_for_the_thread_of_a_cancelled_one
                 if cause == "error after a step":
                     await order.node.step("log", int)
 
-        if follows_failed_group:  # Before Python 3.13, such a group leaves a cancellation counted in its task.
+        if follows_failed_group:
             with contextlib.suppress(ExceptionGroup):
                 async with asyncio.TaskGroup() as group:
                     group.create_task(order.step("gift"))

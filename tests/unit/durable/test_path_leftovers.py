@@ -105,7 +105,7 @@ def test_a_method_that_waits_for_the_queue_of_its_failed_tasks_ends(story):
 
 
 def in_a_group(story, name):
-    """Return a step whose work runs in a `TaskGroup`. Before Python 3.13, a failed group leaves its task marked as cancelled."""
+    """Return a step whose work runs in a `TaskGroup`."""
 
     async def step() -> None:
         async with asyncio.TaskGroup() as group:

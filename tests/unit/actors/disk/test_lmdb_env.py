@@ -1,4 +1,4 @@
-"""Files have the format of LMDB 0.9 with every version of py-lmdb."""
+"""Files have the format of LMDB 0.9, whichever engine py-lmdb prefers."""
 
 from __future__ import annotations
 
@@ -41,26 +41,11 @@ def test_new_files_have_data_format_1_whatever_the_environment_variable_says(tmp
 
 
 def test_file_of_the_newer_engine_is_refused(tmp_path: Path) -> None:
-    if not hasattr(lmdb.Environment, "lib_version"):
-        pytest.skip("this py-lmdb has only one engine")
     try:
         lmdb.open(str(tmp_path / "raft"), lib_version=1).close()
     except lmdb.Error:
         pytest.skip("this build of py-lmdb lacks the newer engine")
     with pytest.raises(StorageError, match=r"cannot be opened.*\. To repair it, start the node again"):
-        LmdbLog.open(tmp_path / "raft", ME)
-
-
-class _OldEnvironment:
-    """Replaces `lmdb.Environment` of py-lmdb 1 and 2, without `lib_version`."""
-
-
-def test_old_py_lmdb_is_accepted_only_with_engine_0_9(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lmdb, "Environment", _OldEnvironment)
-    LmdbLog.open(tmp_path / "raft", ME).close()
-    assert data_format(tmp_path / "raft") == 1
-    monkeypatch.setattr(lmdb, "version", lambda: (1, 0, 2))
-    with pytest.raises(StorageError, match=r"LMDB \(1, 0, 2\)"):
         LmdbLog.open(tmp_path / "raft", ME)
 
 

@@ -136,7 +136,7 @@ def test_a_node_refuses_the_short_form_of_a_later_batch_and_continues(connect: C
 def test_a_direct_connection_decodes_nothing_after_garbage() -> None:
     ours, other = socket.socketpair()
     with other:
-        garbage = b"\x92\x81\xa1k\xc1"  # msgpack below 1.2.1 may crash if it goes on after this
+        garbage = b"\x92\x81\xa1k\xc1"
         other.sendall(2 * (HEAD.pack(len(garbage)) + garbage))
         direct, answer = DirectConnection(ours, lambda *_: None), LightFuture()
         assert direct.ask(Status(), answer, 60.0)

@@ -8,7 +8,6 @@ import functools
 import inspect
 import pickle
 import sqlite3
-import sys
 import typing
 from collections.abc import Awaitable, Hashable, Iterable
 from dataclasses import dataclass
@@ -369,7 +368,6 @@ def test_messages_name_the_module_and_the_real_cause():
     assert fingerprint(forwarding(usual)) == "tests.unit.taskqueue.tasks.test_task_calls.usual(order)"
 
 
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="earlier versions evaluate annotations at once")
 def test_lazy_annotations():
     source = """
 @cluster.job(every="1h")
