@@ -8,7 +8,6 @@ import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
 
 import msgpack
 import pytest
@@ -20,6 +19,7 @@ from coterie.celery import beat
 from coterie.proto.packing import pack
 from coterie.state.commands import BreakLock
 from coterie.state.messages import StateRead, request
+from tests.support.packages import installed
 from tests.support.ports import free_entry
 from tests.support.waiting import TIMEOUT, eventually
 
@@ -99,7 +99,7 @@ class Replica:
         app.send_task = lambda *_, **__: sent.append(file.name)
         self._thread = ThreadPoolExecutor(1, initializer=app.set_current)
         self._service = Service(app, schedule_filename=str(file), scheduler_cls=scheduler)
-        self._thread.submit(lambda: self._service.scheduler).result()
+        self._first = self._thread.submit(lambda: self._service.scheduler).result()
         signals.beat_init.connect(on_init, sender=self._service)
         answers = self._thread.submit(signals.beat_init.send, sender=self._service).result()
         signals.beat_init.disconnect(on_init, sender=self._service)
@@ -111,6 +111,8 @@ class Replica:
 
     def close(self):
         self._thread.submit(self._service.sync).result()
+        if isinstance(self._first, PersistentScheduler):  # A handler may have replaced it, and only its own thread can close its file.
+            self._thread.submit(self._first._store.close).result()
         self._thread.shutdown()
 
 
@@ -144,7 +146,9 @@ def test_the_next_beat_continues_where_the_last_one_ended(cluster, tmp_path, mon
 
 def test_two_beats_of_a_django_project_send_once_and_replace_each_other(development, tmp_path):
     env = {key: value for key, value in os.environ.items() if not key.startswith(("COTERIE_", "CELERY_", "DJANGO_"))}
-    env |= {"PYTHONPATH": str(Path(__file__).parents[3]), "C_FORCE_ROOT": "1"}
+    # django-celery-beat excludes the latest Django, so it gets packages of its own.
+    packages = "django-celery-beat django==6.0.* django-timezone-field python-crontab cron-descriptor<2"
+    env |= installed(tmp_path, *packages.split()) | {"C_FORCE_ROOT": "1"}
     subprocess.run([sys.executable, "-m", "tests.features.celery.diary.prepare"], cwd=tmp_path, env=env, check=True)
 
     def places():

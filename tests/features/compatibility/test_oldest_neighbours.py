@@ -10,20 +10,13 @@ from pathlib import Path
 import django
 import pytest
 
+from tests.support.packages import installed
 from tests.support.processes.programs import output_of, printed_in
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 ROOT = Path(__file__).parents[3]
 before_django_6 = pytest.mark.skipif(django.VERSION >= (6,), reason="these versions of django-tasks need Django 5")
-
-
-def installed(directory: Path, *requirements: str) -> dict[str, str]:
-    """Install packages apart from the others, and return the variable with which a program prefers them."""
-    target = directory / "packages"
-    command = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--no-compile", "--target", target, *requirements]
-    subprocess.run(command, check=True)
-    return {"PYTHONPATH": os.pathsep.join(map(str, (target, ROOT)))}
 
 
 BACKPORT = """
