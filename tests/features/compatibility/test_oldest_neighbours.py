@@ -7,7 +7,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import django
 import pytest
 
 from tests.support.packages import installed
@@ -16,7 +15,7 @@ from tests.support.processes.programs import output_of, printed_in
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 ROOT = Path(__file__).parents[3]
-before_django_6 = pytest.mark.skipif(django.VERSION >= (6,), reason="these versions of django-tasks need Django 5")
+DJANGO_5 = "django==5.2.*"  # These versions of django-tasks need Django 5, and Django 4.2 doesn't run on Python 3.15.
 
 
 BACKPORT = """
@@ -87,17 +86,14 @@ print("works with", django_tasks.__version__)
 """
 
 
-@before_django_6
 @pytest.mark.parametrize("version", ["0.7.0", "0.8.1", "0.9.0", "0.10.0", "0.11.0"])
 def test_each_version_of_django_tasks_works(tmp_path: Path, version: str) -> None:
-    oldest_django = ["django==4.2"] if version == "0.7.0" else []
-    assert f"works with {version}" in output_of(tmp_path, BACKPORT, **installed(tmp_path, f"django-tasks=={version}", *oldest_django))
+    assert f"works with {version}" in output_of(tmp_path, BACKPORT, **installed(tmp_path, f"django-tasks=={version}", DJANGO_5))
 
 
-@before_django_6
 def test_an_older_django_tasks_is_refused_at_the_start(tmp_path: Path) -> None:
     with pytest.raises(AssertionError):
-        output_of(tmp_path, BACKPORT, **installed(tmp_path, "django-tasks==0.6.1"))
+        output_of(tmp_path, BACKPORT, **installed(tmp_path, "django-tasks==0.6.1", DJANGO_5))
     output = printed_in(tmp_path)
     assert "django.setup()" in output and "ImproperlyConfigured: coterie's TaskBackend works with django-tasks 0.7" in output
 
@@ -105,9 +101,9 @@ def test_an_older_django_tasks_is_refused_at_the_start(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("requirements", "tests"),
     [
-        ("sentry-sdk==2.0.0", "tests/features/monitoring/test_sentry.py tests/features/workers/test_children_of_programs.py -k sentry"),
+        ("sentry-sdk==2.11.0", "tests/features/monitoring/test_sentry.py tests/features/workers/test_children_of_programs.py -k sentry"),
         ("channels==4.2.1", "tests/features/broadcasts/test_channels.py"),
-        ("freezegun==1.2.0 time-machine==2.13.0", "tests/features/testing/test_frozen_time.py"),
+        ("freezegun==1.5.0 time-machine==2.14.1", "tests/features/testing/test_frozen_time.py"),
     ],
     ids=lambda words: words.split()[0].rpartition("/")[2],
 )
