@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from tests.support.processes.programs import output_of
@@ -78,7 +80,12 @@ cluster.stop()
 
 @pytest.mark.parametrize("library", ["gevent", pytest.param("eventlet", marks=pytest.mark.long)])
 def test_a_cluster_that_was_created_before_patching_serves_many_greenlets(tmp_path, library):
-    assert output_of(tmp_path, PATCH + PATCHED_LATE, library) == "[1, 2, 3, 4, 5] 5\nothers ran during the start: True\ndeadline\n"
+    # If any thread is older than the patching, gevent prints this error before each subprocess, even without coterie.
+    of_gevent = r"(?s)\AException ignored in atfork callback <bound method _ForkHooks.*?_set_done\(\) takes no keyword arguments\n"
+    assert (
+        re.sub(of_gevent, "", output_of(tmp_path, PATCH + PATCHED_LATE, library))
+        == "[1, 2, 3, 4, 5] 5\nothers ran during the start: True\ndeadline\n"
+    )
 
 
 ACTORS = """
