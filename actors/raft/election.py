@@ -348,12 +348,12 @@ def _may_stand(node: Node, candidate: Server) -> bool:
 
     hashicorp/raft never votes for a server that is not a voter in its own configuration. But our configuration may be older than the
     candidate's, and the candidate may need our vote for its quorum. If we always refused, the cluster could never elect a leader again.
-    That is why the Raft thesis (4.1) ignores the voter's configuration. So we refuse such a candidate only for a while after we last heard
-    a leader.
+    That is why the Raft thesis (4.1) ignores the voter's configuration. So we refuse such a candidate only while we lead, and for a while
+    after we last heard a leader.
     """
     if not node.configuration.servers or node.configuration.is_voter(candidate.id):
         return True
-    return node.now - node.leader_seen >= PATIENCE * node.settings.heartbeat_timeout
+    return node.role is not RaftRole.LEADER and node.now - node.leader_seen >= PATIENCE * node.settings.heartbeat_timeout
 
 
 def _forgot(node: Node, candidate: Server, request: VoteRequest | PreVoteRequest) -> bool:

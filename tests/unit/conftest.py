@@ -52,9 +52,11 @@ def forked_readers(monkeypatch: pytest.MonkeyPatch) -> None:
     @contextlib.contextmanager
     def forked(module: str, *arguments: str) -> Iterator[Any]:
         reader = start_script(MODULE, module, *arguments, stderr=sys.__stderr__, cwd=Path.cwd(), node=True)
-        with reader.stdin, reader.stdout:
-            yield reader
-        reader.wait()
+        try:
+            with reader.stdin, reader.stdout:
+                yield reader
+        finally:
+            reader.wait()
 
     def start(command: list[str], **options: Any) -> Any:
         return forked(*command[3:]) if command[1:3] == ["-P", "-m"] else subprocess.Popen(command, **options)

@@ -186,8 +186,10 @@ def test_a_signal_handler_gets_a_reply_wherever_it_interrupts_an_ask(tmp_path: P
 
 
 CTRL_C = """
-def interrupt(frame, event, _):
+def interrupt(frame, event, function):
     global passed
+    if event == "c_return" and function.__name__ == "__enter__":  # Python runs no handler before the block has begun.
+        return
     if event in ("call", "c_return") and (passed := passed + 1) == place:
         print(place, frame.f_code.co_qualname, frame.f_lineno, file=sys.stderr, flush=True)
         raise KeyboardInterrupt

@@ -74,6 +74,8 @@ def interrupt(call, point):
         name = frame.f_code.co_name
         if event == "call" and (name == "__exit__" or frame.f_code.co_flags & 0x20):  # no code can guard these, or a generator's end
             return
+        if event == "c_return" and argument.__name__ == "__enter__":  # Python runs no handler before the block has begun
+            return
         if event in ("call", "c_return") and "weakref" not in frame.f_code.co_filename and frame.f_code is not interrupt.__code__:
             if next(points) == point:
                 places.append(f"{frame.f_code.co_filename}:{frame.f_lineno}")

@@ -5,8 +5,9 @@ from __future__ import annotations
 from tests.support.processes.programs import output_of
 
 WORKERS = """
-import concurrent.futures.thread, contextlib, logging, os, socket, time
+import concurrent.futures.thread, contextlib, logging, os, socket, time, warnings
 
+warnings.filterwarnings("ignore", "This process .* is multi-threaded")  # A fork from C prints no such warning.
 os.register_at_fork = lambda **hooks: None
 from coterie import Cluster, LockLost
 

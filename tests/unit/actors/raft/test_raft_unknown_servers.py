@@ -5,7 +5,15 @@ from __future__ import annotations
 import pytest
 
 from coterie.actors.raft.node import RaftRole
-from coterie.proto.raft_messages import AppendRequest, AppendResponse, LogEntry, RpcError, TimeoutNowRequest, TimeoutNowResponse
+from coterie.proto.raft_messages import (
+    AppendRequest,
+    AppendResponse,
+    LogEntry,
+    RpcError,
+    TimeoutNowRequest,
+    TimeoutNowResponse,
+    VoteRequest,
+)
 from tests.support.cores.raft_cluster import Member, RaftCluster, header
 
 
@@ -24,6 +32,15 @@ def test_append_request_of_a_stranger_is_refused_while_the_leader_is_alive(asked
     assert (member.core.term, member.core.last_index, member.core.leader and member.core.leader.id) == (term, last, "n1")
     assert leader.core.role is RaftRole.LEADER
     assert sum(member.core.counters.get(name, 0) for name in ("append_requests_of_strangers", "second_leader_of_term")) == 1
+
+
+@pytest.mark.parametrize("asked", ["n1", "n2"])
+def test_a_stranger_that_claims_a_transfer_gets_no_vote_however_long_the_leader_has_led(asked: str) -> None:
+    cluster = RaftCluster("n1", "n2", "n3")
+    term = cluster.bootstrap("n1").core.term
+    cluster.pass_time(30)
+    answer = cluster[asked].answer(VoteRequest(header("stranger"), term + 1, 1 << 40, term + 1, True), cluster.now)
+    assert (answer.granted, cluster[asked].core.term, cluster.leaders()) == (False, term, ["n1"])
 
 
 def test_unknown_leader_of_a_later_term_is_followed_once_the_old_one_is_silent() -> None:
