@@ -300,19 +300,22 @@ def _connection_errors(target: Target, addr: Address, sent: bool, timeout: float
             f"{format_address(addr)}: no answer within {timeout or target.timeout:g} s; check the node, or give a longer --timeout", sent
         ) from None
     except (OSError, UnicodeError, HTTPException) as error:
-        raise NoAnswer(f"{format_address(addr)} cannot be reached: {_explain(error, target)}", sent) from None
+        raise NoAnswer(f"{format_address(addr)} cannot be reached: {_explain(error, target, sent)}", sent) from None
 
 
 def _unknown_path(addr: Address, method: str, path: str) -> CommandError:
     return CommandError(f"{format_address(addr)} does not know {method} {path}: check that the node runs the same version as this command")
 
 
-def _explain(error: BaseException, target: Target) -> str:
+def _explain(error: BaseException, target: Target, sent: bool) -> str:
     from http.client import HTTPException, RemoteDisconnected
     from socket import gaierror
+    from ssl import SSLEOFError
 
     text, tls = str(error) or type(error).__name__, target.tls
-    if isinstance(error, RemoteDisconnected | ConnectionResetError):
+    # A node refuses a certificate only after the client's handshake has ended, so writing the request may fail before the reason is read.
+    is_cut_off = sent and tls is not None and isinstance(error, SSLEOFError | BrokenPipeError)
+    if is_cut_off or isinstance(error, RemoteDisconnected | ConnectionResetError):
         if tls is None:
             return f"{text}; if the cluster has a secret, set COTERIE_SECRET; if the node uses HTTPS, give --tls-enable"
         return f"{text}; check that the node uses HTTPS, and whether it requires a client certificate (--tls-cert, --tls-key)"

@@ -10,9 +10,11 @@ from __future__ import annotations
 
 import datetime
 import re
+import ssl
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -194,6 +196,14 @@ def test_a_refused_client_gets_the_reason(sides: Sides, protocol: str, client: s
     attempts = PROTOCOLS[protocol](sides, server)
     said = next(attempts)(client)
     assert re.search(says, said), said
+    assert list(attempts) == []
+
+
+@pytest.mark.parametrize("error", [ssl.SSLEOFError, BrokenPipeError])
+def test_a_client_that_is_cut_off_while_it_writes_learns_of_certificates(sides: Sides, monkeypatch, error) -> None:
+    attempts = PROTOCOLS["HTTP"](sides, "mutual TLS")
+    monkeypatch.setattr("http.client.HTTPConnection.request", Mock(side_effect=error))
+    assert "client certificate" in next(attempts)("no certificate")
     assert list(attempts) == []
 
 
