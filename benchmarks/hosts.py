@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from benchmarks.pidfds import pidfd_open, pidfd_send_signal
 from tests.support.ports import free_address
 from tests.support.processes.nodes import node_of
 
@@ -86,9 +87,9 @@ def kill_node(directory: Path) -> None:
     """Kill the node of a host, and wait for its end. Workers that still run start another one."""
     if pid := node_of(directory):
         with contextlib.suppress(ProcessLookupError):
-            process = os.pidfd_open(pid)
+            process = pidfd_open(pid)
             try:
-                signal.pidfd_send_signal(process, signal.SIGKILL)
+                pidfd_send_signal(process, signal.SIGKILL)
                 select.select([process], [], [])
             finally:
                 os.close(process)

@@ -14,6 +14,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final
 
+from benchmarks.pidfds import pidfd_open, pidfd_send_signal
 from tests.support.processes.nodes import Delivery, Node, node_of, pause_process
 from tests.support.processes.template import Template, template
 
@@ -153,9 +154,9 @@ class Host(Node):
         """Send a signal to the node, or none with 0, and wait for its end."""
         if pid := self.node_pid():
             with contextlib.suppress(ProcessLookupError):
-                process = os.pidfd_open(pid)
+                process = pidfd_open(pid)
                 try:
-                    signal.pidfd_send_signal(process, number)
+                    pidfd_send_signal(process, number)
                     assert select.select([process], [], [], deadline)[0], f"the node of {self.name} has not ended within {deadline} s"
                 finally:
                     os.close(process)

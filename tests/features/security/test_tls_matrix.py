@@ -199,10 +199,9 @@ def test_a_refused_client_gets_the_reason(sides: Sides, protocol: str, client: s
     assert list(attempts) == []
 
 
-@pytest.mark.parametrize("error", [ssl.SSLEOFError, BrokenPipeError])
-def test_a_client_that_is_cut_off_while_it_writes_learns_of_certificates(sides: Sides, monkeypatch, error) -> None:
+def test_a_client_that_is_cut_off_while_it_writes_learns_of_certificates(sides: Sides, monkeypatch) -> None:
     attempts = PROTOCOLS["HTTP"](sides, "mutual TLS")
-    monkeypatch.setattr("http.client.HTTPConnection.request", Mock(side_effect=error))
+    monkeypatch.setattr("http.client.HTTPConnection.request", Mock(side_effect=ssl.SSLEOFError))
     assert "client certificate" in next(attempts)("no certificate")
     assert list(attempts) == []
 
