@@ -6,6 +6,7 @@ The message must then end, or stop with `PathChanged`. It must repeat no effect,
 
 from __future__ import annotations
 
+import dataclasses
 import os
 import pickle
 import subprocess
@@ -162,11 +163,17 @@ def judged(world: AdoptedWorld) -> Run:
     return Run(world, found[0] if found else "")
 
 
+def _is_unstored(world: AdoptedWorld, span: Span) -> bool:
+    """Return whether a step has ended with an error that its engine didn't store."""
+    if span.kind != "step" or span.error is None:
+        return False
+    return world.cut.engine == "no options" or (world.cut.engine == "finish" and span.outcome == "ConnectionError")
+
+
 def _may_stop(world: AdoptedWorld) -> bool:
     """Return whether the earlier attempts have acted on something that no journal has."""
     failures = [span for attempt in world.earlier for span in attempt.waits if span.error is not None and span.ended]
-    # `finish=True` has stored each error of a step but the unexpected ones. Without options, none was stored.
-    is_unstored = any(span.kind == "step" and (span.outcome == "ConnectionError" or world.cut.engine != "finish") for span in failures)
+    is_unstored = any(_is_unstored(world, span) for span in failures)
     # A failed attempt could forget failures, although the journal kept the work that had followed them.
     is_forgotten = bool(failures) and any(attempt.ending in ("retry", "letter") for attempt in world.earlier)
     # After a crash, a wait could get another outcome than the failure on which the method had acted. The journal then mixes two paths.
@@ -207,4 +214,8 @@ def _inherited(world: AdoptedWorld) -> tuple[dict[object, Span], dict[object, Sp
         for span in attempt.waits:
             if span.place in bound and span.has_worked and span.began > bound[span.place].began:
                 del bound[span.place]
+    # A journal without a step's error equals one whose step a timer has stopped. So the method's own timer may end that step instead.
+    for span in world.attempts[-1].waits if world.attempts else ():
+        if span.outcome == "CancelledError" and (earlier := bound.get(span.place)) is not None and _is_unstored(world, earlier):
+            bound[span.place] = dataclasses.replace(earlier, error=span.error)
     return begun, bound

@@ -338,6 +338,8 @@ class AskTruth(Truth):
             return f"{idle} don't run"
         if actors.asks.open or any(map(len, actors.asks.answers.values())):
             return f"asks or answers are left: {actors.asks.open}"
+        if actors.journals.orphans:
+            return "journals that no caller holds are not freed"
         return "the outbox has rows" if actors.outbox else ""
 
     def finish(self) -> None:
