@@ -178,7 +178,7 @@ class Cursor:
     def duration_of(self, wait: bytes) -> float:
         """Return the seconds after which the method may get the stored outcome of a wait."""
         place = self._ends.get(wait, -1)
-        if self.is_adopted and place >= 0 and self.path.events[place].label == PACED:
+        if self.path.is_derived and place >= 0 and self.path.events[place].label == PACED:
             return self.path.events[place].lasted
         # The limit keeps a wait of hours from delaying a message whose earlier code has just come back.
         return min(self.path.events[place].lasted, self._margin) if self.is_paced and place >= self._paced_from else 0.0

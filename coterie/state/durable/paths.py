@@ -33,7 +33,7 @@ from coterie.state.tables import Table, pack, text_key
 FIRST_ID: Final = text_key("path")
 ADOPTED: Final = "adopted"  # The first entry has this label if `adoption` has derived its events.
 UNANSWERED: Final = "unanswered"  # The end of an adopted ask has this label if the method has gone on without the answer.
-PACED: Final = "paced"  # The end of an adopted step has this label, since each replay lets that step last as long as it did.
+PACED: Final = "paced"  # The end of an adopted step has this label, since a replay of a derived path lets that step last as long as it did.
 ORPHANED: Final = "orphaned"  # The end of a wait has this label if the call has cancelled it after a failed `gather`.
 LATE: Final = "late "  # The end of a step or an ask has this label and a number if so many of asyncio's timeouts have fired before it.
 DEPARTURE_ID: Final = text_key("departure")
@@ -141,6 +141,7 @@ def read_path(entries: Iterable[Entry], now: float, is_cancelled: bool, is_too_l
             for event in _decode_events(entry.digest):
                 path.events.append(event)
                 if event.kind in BEGINNINGS:
+                    path.is_derived = entry.label == ADOPTED
                     path.ages.setdefault(event.wait, max(0.0, now - entry.since))
                 elif event.kind is EventKind.ENDED:
                     path.ages.pop(event.wait, None)

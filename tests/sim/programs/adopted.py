@@ -200,7 +200,7 @@ def _inherited(world: AdoptedWorld) -> tuple[dict[object, Span], dict[object, Sp
     """Return the work that the earlier version has begun, and the outcomes that it has acted on."""
     begun: dict[object, Span] = {}
     bound: dict[object, Span] = {}
-    for attempt in world.earlier:
+    for attempt in (_without_lost_tries(world, each) for each in world.earlier):
         # The older engines could give a failed wait another outcome, although work had followed it. Its earlier outcome then no longer counts.
         for span in attempt.waits:
             if span.place in bound and (span.has_worked or span.outcome not in ("nothing", bound[span.place].outcome)):
@@ -214,8 +214,28 @@ def _inherited(world: AdoptedWorld) -> tuple[dict[object, Span], dict[object, Sp
         for span in attempt.waits:
             if span.place in bound and span.has_worked and span.began > bound[span.place].began:
                 del bound[span.place]
-    # A journal without a step's error equals one whose step a timer has stopped. So the method's own timer may end that step instead.
-    for span in world.attempts[-1].waits if world.attempts else ():
-        if span.outcome == "CancelledError" and (earlier := bound.get(span.place)) is not None and _is_unstored(world, earlier):
-            bound[span.place] = dataclasses.replace(earlier, error=span.error)
+    _allow_other_failures(world, bound)
     return begun, bound
+
+
+def _without_lost_tries(world: AdoptedWorld, attempt: Attempt) -> Attempt:
+    """Let a step's second try take the place of a first one whose error was never stored."""
+    repeated = {span.name for span in attempt.waits if span.occurrence == 1}
+    lost = {span.name for span in attempt.waits if span.name in repeated and not span.occurrence and _is_unstored(world, span)}
+    kept = {span: span for span in attempt.spans if span.name not in lost}
+    kept |= {span: dataclasses.replace(span, occurrence=0) for span in attempt.spans if span.name in lost and span.occurrence == 1}
+    work = [(moment, kept[span]) for moment, span in attempt.work if span in kept]
+    return dataclasses.replace(attempt, spans=[kept[span] for span in attempt.spans if span in kept], work=work)
+
+
+def _allow_other_failures(world: AdoptedWorld, bound: dict[object, Span]) -> None:
+    """Let a wait fail in another way, if the journal can't say how it has failed.
+
+    It must still not succeed, and not run again.
+    """
+    earlier = [span for attempt in world.earlier for span in attempt.waits if span.ended]
+    lacks_cause = any(_is_unstored(world, span) for span in earlier)
+    failed = {span.place for span in earlier if span.error is not None}
+    for span in world.attempts[-1].waits if world.attempts and lacks_cause else ():
+        if span.error is not None and span.place in failed and span.place in bound:
+            bound[span.place] = dataclasses.replace(bound[span.place], error=span.error)

@@ -90,9 +90,10 @@ def _missed_outcomes(world: World) -> Iterator[str]:
     for place, expected in _first_beginnings(calm).items():
         if (found := times.get(place, math.inf)) > expected + MOST_DELAY:
             yield f"overslept: {place} begins after {found:.1f} s, in place of {expected:.1f} s"
-    # Each outcome may cost one replay.
+    # Each outcome may cost one replay, and so may each dropped signal.
     outcomes = {span.place for attempt in world.attempts for span in attempt.waits if span.ended}
-    if len(world.attempts) > len(calm.attempts) + len(outcomes):
+    drops = sum(value == "unfit" for _, value in world.program.signals or ())
+    if len(world.attempts) > len(calm.attempts) + len(outcomes) + drops:
         yield f"restless: it has {len(world.attempts)} attempts, in place of {len(calm.attempts)}"
 
 
@@ -133,12 +134,12 @@ def races_a_sleep(program: Program) -> bool:
 
 def is_stuck_by_its_own_error(world: World) -> bool:
     """Return whether each attempt meets a stored failure, and then raises."""
-    if len(world.attempts) < MAX_ATTEMPTS or world.program.signals is not None:
+    if len(world.attempts) < MAX_ATTEMPTS - 1:  # A long first attempt leaves time for one attempt less.
         return False
     last = world.attempts[-2]  # The end of the run may have cut off the very last one.
     if last.ending != "retry" or last.has_departed:
         return False
     if world.fault.kind == "timeout" and "sleep(" in world.program.text:  # The sleeps alone can outlast the timeout of the class.
         return True
-    may_raise = "keep " not in world.program.text and "pay " not in world.program.text
+    may_raise = world.program.signals is None and "keep " not in world.program.text and "pay " not in world.program.text
     return may_raise and any(span.error is not None and span.ended and not span.has_worked for span in last.waits)
