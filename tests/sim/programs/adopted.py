@@ -156,6 +156,8 @@ class AdoptedWorld(World):
 
 def judged(world: AdoptedWorld) -> Run:
     found = [*_repeats(world), *oracle.departures(world.attempts, *_inherited(world))]
+    if _is_mixed(world):  # The replay must still ask for all begun work, and repeat none.
+        found = [each for each in found if not each.startswith(("other outcome", "other order"))]
     if not (world.has_ended or world.has_stopped or is_stuck_by_its_own_error(world)):
         found.append("no end: the message is retried for ever, or hangs")
     if world.has_stopped and not _may_stop(world):
@@ -170,18 +172,21 @@ def _is_unstored(world: AdoptedWorld, span: Span) -> bool:
     return world.cut.engine == "no options" or (world.cut.engine == "finish" and span.outcome == "ConnectionError")
 
 
+def _is_mixed(world: AdoptedWorld) -> bool:
+    """Return whether an old engine has given a failed wait another outcome, so that no one path exists."""
+    ended = [span for attempt in world.earlier for span in attempt.waits if span.ended]
+    failed = {span.place: span.outcome for span in reversed(ended) if span.error is not None}
+    return world.cut.engine != "strict" and any(span.outcome != failed.get(span.place, span.outcome) for span in ended)
+
+
 def _may_stop(world: AdoptedWorld) -> bool:
     """Return whether the earlier attempts have acted on something that no journal has."""
     failures = [span for attempt in world.earlier for span in attempt.waits if span.error is not None and span.ended]
     is_unstored = any(_is_unstored(world, span) for span in failures)
     # A failed attempt could forget failures, although the journal kept the work that had followed them.
     is_forgotten = bool(failures) and any(attempt.ending in ("retry", "letter") for attempt in world.earlier)
-    # After a crash, a wait could get another outcome than the failure on which the method had acted. The journal then mixes two paths.
-    failed = {span.place: span for span in reversed(failures)}
-    ended = [span for attempt in world.earlier for span in attempt.waits if span.ended and span.place in failed]
-    is_mixed = any(span.outcome not in ("nothing", failed[span.place].outcome) for span in ended)
     # A derived path lacks the times of its waits, which decide a race against a sleep.
-    return world.cut.engine != "strict" and (is_unstored or is_forgotten or is_mixed or races_a_sleep(world.program))
+    return world.cut.engine != "strict" and (is_unstored or is_forgotten or _is_mixed(world) or races_a_sleep(world.program))
 
 
 def _repeats(world: AdoptedWorld) -> Iterator[str]:
@@ -215,6 +220,10 @@ def _inherited(world: AdoptedWorld) -> tuple[dict[object, Span], dict[object, Sp
             if span.place in bound and span.has_worked and span.began > bound[span.place].began:
                 del bound[span.place]
     _allow_other_failures(world, bound)
+    # Such a step ends together with its timeout. Its stored result and its duration then look like those of a step that was in time.
+    for span in world.attempts[-1].waits if world.attempts and world.cut.engine == "no options" else ():
+        if span.service == "just misses" and span.ended and span.error is None and not span.has_worked:
+            bound.pop(span.place, None)
     return begun, bound
 
 
