@@ -221,7 +221,7 @@ def _inherited(world: AdoptedWorld) -> tuple[dict[object, Span], dict[object, Sp
                 del bound[span.place]
     _allow_other_failures(world, bound)
     # Such a step ends together with its timeout. Its stored result and its duration then look like those of a step that was in time.
-    for span in world.attempts[-1].waits if world.attempts and world.cut.engine == "no options" else ():
+    for span in world.attempts[-1].waits if world.attempts and world.cut.engine != "strict" else ():
         if span.service == "just misses" and span.ended and span.error is None and not span.has_worked:
             bound.pop(span.place, None)
     return begun, bound
