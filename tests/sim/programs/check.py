@@ -134,12 +134,14 @@ def races_a_sleep(program: Program) -> bool:
 
 def is_stuck_by_its_own_error(world: World) -> bool:
     """Return whether each attempt meets a stored failure, and then raises."""
-    if len(world.attempts) < MAX_ATTEMPTS - 1:  # A long first attempt leaves time for one attempt less.
+    if len(world.attempts) < 2:
         return False
     last = world.attempts[-2]  # The end of the run may have cut off the very last one.
     if last.ending != "retry" or last.has_departed:
         return False
     if world.fault.kind == "timeout" and "sleep(" in world.program.text:  # The sleeps alone can outlast the timeout of the class.
         return True
-    may_raise = world.program.signals is None and "keep " not in world.program.text and "pay " not in world.program.text
+    if len(world.attempts) < MAX_ATTEMPTS or world.program.signals is not None:
+        return False
+    may_raise = "keep " not in world.program.text and "pay " not in world.program.text
     return may_raise and any(span.error is not None and span.ended and not span.has_worked for span in last.waits)
