@@ -92,7 +92,6 @@ def cosmic_ray() -> str:
 
 GO: Final = program("go")
 CHROMIUM: Final = program("chromium")
-MICROMAMBA: Final = program("micromamba")
 NFT: Final = program("nft")
 PROMETHEUS: Final = program("prometheus")
 REDIS: Final = program("redis-server")
