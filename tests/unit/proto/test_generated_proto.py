@@ -1,4 +1,4 @@
-"""The generated protobuf code is up to date and runs on old runtimes."""
+"""The generated protobuf code is up to date and runs on the oldest allowed runtime."""
 
 from __future__ import annotations
 
