@@ -6,15 +6,13 @@ A message that version 0.11.0 has left half done may also stop with `PathChanged
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from coterie.state.durable.adoption import Adoption
 from tests.sim.programs import adopted
-from tests.sim.programs.adopted import AdoptedWorld, adopted_runs, adoption_programs, earlier_release
+from tests.sim.programs.adopted import AdoptedWorld, adopted_runs, adoption_programs
 from tests.sim.programs.asked import asked_programs
 from tests.sim.programs.bugs import BUGS
 from tests.sim.programs.check import inspections_for, judged, runs_of
@@ -23,14 +21,8 @@ from tests.sim.programs.path_grammar import path_programs
 from tests.sim.programs.waiting_grammar import waiting_programs
 from tests.sim.programs.waiting_world import WaitingWorld
 
+pytestmark = pytest.mark.usefixtures("no_logs")
 PARTS = 16
-
-
-@pytest.fixture(autouse=True)
-def _no_logs() -> Iterator[None]:
-    logging.disable()
-    yield
-    logging.disable(logging.NOTSET)
 
 
 def check(chosen: list[Program], stride: int) -> None:
@@ -104,11 +96,6 @@ def test_the_programs_find_a_deliberate_bug(name: str, monkeypatch: pytest.Monke
         found = next((run for program in chosen for run in runs_of(program) if run.violation.startswith(bug.violation)), None)
     assert found is not None
     assert not found.again().violation
-
-
-@pytest.fixture(scope="module")
-def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return earlier_release(tmp_path_factory.mktemp("release"))
 
 
 @pytest.mark.ci

@@ -175,10 +175,14 @@ class Cursor:
     def _margin(self) -> float:
         return MARGIN * 2.0 ** min(self.path.departure.number, 32)
 
+    def doubts(self, wait: bytes) -> bool:
+        """Return whether begun work may rely on a timer that had stopped an adopted step."""
+        return self.path.is_derived and self.owes_waits and wait in self._ends and self.path.events[self._ends[wait]].label == PACED
+
     def duration_of(self, wait: bytes) -> float:
         """Return the seconds after which the method may get the stored outcome of a wait."""
         place = self._ends.get(wait, -1)
-        if self.path.is_derived and place >= 0 and self.path.events[place].label == PACED:
+        if self.doubts(wait):
             return self.path.events[place].lasted
         # The limit keeps a wait of hours from delaying a message whose earlier code has just come back.
         return min(self.path.events[place].lasted, self._margin) if self.is_paced and place >= self._paced_from else 0.0

@@ -53,6 +53,7 @@ class Tracked:
         self.began_at = 0.0  # When this attempt has asked for the wait.
         self.lasted = 0.0  # The seconds from then until the phase RELEASED, if the method is a coroutine.
         self.was_paced = False  # Whether the wait has entered the phase PACED for its earlier duration.
+        self.is_doubted = False  # Whether it has done so because a timer may have stopped it. See `Cursor.doubts`.
         self.has_awaited_timeouts = False  # Whether it has been PACED until asyncio's timeouts have fired again.
         self.digests = b""  # The digests of a step's inputs, unless the journal has them.
         self.failures = 0  # The unexpected errors in all attempts.

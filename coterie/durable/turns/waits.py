@@ -374,6 +374,8 @@ class Waits(OvertakenWaits):
             wait = self._arrived[0][2] if self._arrived else next(iter(self._in[TrackedPhase.READY]), None)
         else:
             wait = self._open.get(event.wait) if event.kind is EventKind.ENDED else None
+        if wait is not None and wait.phase is TrackedPhase.PACED and wait.is_doubted and not self._cursor.doubts(wait.id):
+            self._move(wait, TrackedPhase.READY)  # A further delay would only use up the timeouts of other waits.
         if wait is None or wait.phase is not TrackedPhase.READY:
             return
         seconds = wait.began_at + self._cursor.duration_of(wait.id) - self._now()
@@ -386,6 +388,7 @@ class Waits(OvertakenWaits):
         elif seconds > 0 and not wait.was_paced and wait.start.on_postponed is not None:
             self._move(wait, TrackedPhase.PACED)
             wait.was_paced = True
+            wait.is_doubted = self._cursor.doubts(wait.id)
             wait.start.on_postponed(seconds)  # The timer runs beside the method's own, and the class's `timeout` leaves it out.
         elif self._is_settled(wait):
             assert wait.outcome is not None

@@ -145,4 +145,6 @@ def read_path(entries: Iterable[Entry], now: float, is_cancelled: bool, is_too_l
                     path.ages.setdefault(event.wait, max(0.0, now - entry.since))
                 elif event.kind is EventKind.ENDED:
                     path.ages.pop(event.wait, None)
+    # A departure without missed events says that an attempt has since followed the whole path, or that an operator has accepted it.
+    path.is_derived &= bool(path.departure.expected) or not path.departure.number
     return path
