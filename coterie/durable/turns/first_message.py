@@ -317,6 +317,9 @@ class FirstMessage(Batching):
         self.attempt = retry.failures + 1
         self._paused_until = self._ports.now() + seconds
 
+    def _pause_without_failure(self, message: Message, seconds: float) -> None:
+        self._pause(StoredRetry(message.topic, message.seq, self.attempt - 1, round(seconds * 1000)), seconds)
+
     def _blame(self, message: Message, deaths: int) -> None:
         """Report that the previous turn has ended at this message."""
         place = f"{message.topic or MAILBOX + self._around.actor!r} seq {message.seq}"
@@ -425,7 +428,7 @@ class FirstMessage(Batching):
         message = self._messages[0]
         self.note_retry("its message has begun under the rules of 0.11.0, so this process continues it once all nodes have 0.12.0")
         # The wait counts as no failure, since a process of 0.11.0 may limit the attempts.
-        self._pause(StoredRetry(message.topic, message.seq, self.attempt - 1, round(ADOPTION_PAUSE * 1000)), ADOPTION_PAUSE)
+        self._pause_without_failure(message, ADOPTION_PAUSE)
         self._read_at = -math.inf
 
     # -- reports for the history ----------------------------------------------------------------------------------------------------

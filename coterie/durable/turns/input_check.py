@@ -38,6 +38,7 @@ class InputVerdict(NamedTuple):
 
     changes: InputChanges | None = None  # The journal must store this, if it is set.
     must_replay: bool = False
+    is_risky: bool = False  # Whether a step without a result would run with a changed input after that replay.
     problem: str = ""
     steps: tuple[bytes, ...] = ()  # An operator who accepts the problem waives the steps with these ids.
 
@@ -146,7 +147,8 @@ class InputCheck:
         if not (names or unsafe):
             return None if earlier.is_confirmed else InputVerdict(InputChanges(digests, is_confirmed=True))
         if earlier.is_confirmed and not unsafe:
-            return InputVerdict(InputChanges(digests, is_confirmed=False), must_replay=True)
+            is_risky = any(self._runs_again(step) for name in names for step in self._changed[name])
+            return InputVerdict(InputChanges(digests, is_confirmed=False), must_replay=True, is_risky=is_risky)
         names = sorted({*names, *unsafe})[:MAX_CHANGES]
         steps = {step: None for name in names for step in self._changed[name]}
         text = (

@@ -26,6 +26,7 @@ class Surroundings(NamedTuple):
     alert: Callable[[str, str], object] = lambda text, key: None
     timeout: float = 0.0  # The class's time limit for a call, in seconds, or 0 for no limit.
     limits_asks: bool = True  # Whether the number and size of a call's asks are limited. The test helpers set this to False.
+    clock_tick: float = 1.0  # The seconds after which a time in whole seconds has changed. The test helpers wait for none.
     unfit: Unfit = "wait"  # The class's `unfit` option: what happens to a message that doesn't fit the class's code.
     max_backoff: float | None = None  # The class's `max_backoff` option: the longest pause before a retry, in seconds.
     row_budget: int = 0  # The class's limit for the bytes of all its rows, or 0 if the class has no rows.

@@ -77,7 +77,8 @@ class Waits(OvertakenWaits):
 
     Attributes:
         unstorable: The error of a step that has run, but whose result can't be stored.
-        must_replay: Whether the attempt ends only so that the next one follows at once. Its `failure` then counts as none.
+        must_replay: Whether the attempt ends only so that the next one follows. Its `failure` then counts as none.
+        replay_pause: The seconds before that next attempt.
         since: When the call last began to wait.
         released_at: When it last got an outcome.
     """
@@ -107,6 +108,7 @@ class Waits(OvertakenWaits):
 
         self.unstorable: BaseException | None = None
         self.must_replay = False
+        self.replay_pause = 0.0
         self.since = self.released_at = math.inf
 
     # -- for the turn -----------------------------------------------------------------------------------------------------------
@@ -323,11 +325,13 @@ class Waits(OvertakenWaits):
         if verdict.problem:
             self.fail(self._cursor.depart_at_steps(verdict.steps, verdict.problem))
         elif verdict.must_replay:
+            # An idempotency key such as `int(time.time())` changes again only in the next second.
+            self.replay_pause = self._around.clock_tick if verdict.is_risky else 0.0
             self._end_for_replay()
 
     def _end_for_replay(self) -> None:
         self.must_replay = True
-        self.fail(PathChanged("the call runs again at once, to check the inputs of its steps"))
+        self.fail(PathChanged("the call runs again, to check the inputs of its steps"))
 
     def _begin_held(self) -> None:
         if self._has_departure:

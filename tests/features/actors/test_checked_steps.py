@@ -20,6 +20,7 @@ effects: Counter[tuple[str, str]] = Counter()
 tokens: dict[str, str] = {}
 repaired: set[str] = set()
 resumed: set[str] = set()
+payments: set[int] = set()
 
 
 class SoldOut(HandlerFailed):
@@ -37,6 +38,11 @@ def refuse() -> None:
 def limit(key: str) -> None:
     do("call", key)
     raise Retry(after="1h")
+
+
+def lose_answer(idempotency_key: int) -> None:
+    payments.add(idempotency_key)
+    raise Retry(after=1.5)  # The call leaves its process meanwhile, so the method runs again before the next try.
 
 
 class Stock(ClusterActor[None]):
@@ -106,6 +112,9 @@ class Order(AsyncClusterActor[str]):
         await self.node.step("mail", do, "mail", self.key, str(uuid4()))
         await self.node.sleep("pause", 1.1)
         self.state = "mailed"
+
+    async def charge_by_the_clock(self) -> None:
+        await self.node.step("charge", lose_answer, int(time.time()))
 
     async def sync(self) -> None:
         await self.node.step("call", limit, self.key)
@@ -184,6 +193,15 @@ def test_an_operator_may_accept_an_input_that_keeps_changing(cluster):
     assert operator.accept(path["id"], key="accepted")["accepted"] == 1
     eventually(lambda: order.state() == "mailed")
     assert effects["mail", "accepted"] == 1
+
+
+def test_a_key_from_the_seconds_of_the_clock_never_pays_twice(cluster):
+    order = cluster.actor_named("order", Order, key="clock")
+    operator = cluster.actor_operator("order")
+    order.tell(Order.charge_by_the_clock)
+    eventually(lambda: len(payments) > 1 or operator.paths(key="clock")["paths"])
+    assert len(payments) == 1
+    assert "'idempotency_key' of the step 'charge' keeps changing" in operator.show(key="clock")["reason"]
 
 
 def test_a_postponed_step_leaves_its_process_until_a_cancel(cluster):
