@@ -155,9 +155,8 @@ class AdoptedWorld(World):
 
 
 def judged(world: AdoptedWorld) -> Run:
-    found = [*_repeats(world), *oracle.departures(world.attempts, *_inherited(world))]
-    if _is_mixed(world):  # The replay must still ask for all begun work, and repeat none.
-        found = [each for each in found if not each.startswith(("other outcome", "other order"))]
+    begun, bound = _inherited(world)
+    found = [*_repeats(world), *oracle.departures(world.attempts, begun, bound, _choices(world, bound))]
     if not (world.has_ended or world.has_stopped or is_stuck_by_its_own_error(world)):
         found.append("no end: the message is retried for ever, or hangs")
     if world.has_stopped and not _may_stop(world):
@@ -172,11 +171,12 @@ def _is_unstored(world: AdoptedWorld, span: Span) -> bool:
     return world.cut.engine == "no options" or (world.cut.engine == "finish" and span.outcome == "ConnectionError")
 
 
-def _is_mixed(world: AdoptedWorld) -> bool:
-    """Return whether an old engine has given a failed wait another outcome, so that no one path exists."""
-    ended = [span for attempt in world.earlier for span in attempt.waits if span.ended]
-    failed = {span.place: span.outcome for span in reversed(ended) if span.error is not None}
-    return world.cut.engine != "strict" and any(span.outcome != failed.get(span.place, span.outcome) for span in ended)
+def _mixed(world: AdoptedWorld, attempts: list[Attempt]) -> oracle.Choices:
+    """Return the outcomes of each failed wait to which an old engine has also given another one."""
+    ended = [span for attempt in attempts for span in attempt.waits if span.ended and world.cut.engine != "strict"]
+    failed = {span.place for span in ended if span.error is not None}
+    outcomes = {place: {span.outcome for span in ended if span.place == place} for place in failed}
+    return {place: each for place, each in outcomes.items() if len(each) > 1}
 
 
 def _may_stop(world: AdoptedWorld) -> bool:
@@ -185,13 +185,14 @@ def _may_stop(world: AdoptedWorld) -> bool:
     is_unstored = any(_is_unstored(world, span) for span in failures)
     # A failed attempt could forget failures, although the journal kept the work that had followed them.
     is_forgotten = bool(failures) and any(attempt.ending in ("retry", "letter") for attempt in world.earlier)
+    is_mixed = bool(_mixed(world, world.earlier))
     # A derived path lacks the times of its waits, which decide a race against a sleep.
-    return world.cut.engine != "strict" and (is_unstored or is_forgotten or _is_mixed(world) or races_a_sleep(world.program))
+    return world.cut.engine != "strict" and (is_unstored or is_forgotten or is_mixed or races_a_sleep(world.program))
 
 
 def _repeats(world: AdoptedWorld) -> Iterator[str]:
     # The older engines stored the result of a step before the method got it. With `strict`, only further work guarantees that.
-    earlier = [span for attempt in world.earlier for span in attempt.waits if world.cut.engine != "strict"]
+    earlier = [span for attempt in _in_both_numberings(world) for span in attempt.waits if world.cut.engine != "strict"]
     stored = {span.place for span in earlier if span.ended and span.error is None}
     for attempt in world.attempts:
         yield from (f"repeated: {span} runs, although it has a result" for _, span in attempt.work if span.place in stored)
@@ -219,11 +220,6 @@ def _inherited(world: AdoptedWorld) -> tuple[dict[object, Span], dict[object, Sp
         for span in attempt.waits:
             if span.place in bound and span.has_worked and span.began > bound[span.place].began:
                 del bound[span.place]
-    _allow_other_failures(world, bound)
-    # Such a step ends together with its timeout. Its stored result and its duration then look like those of a step that was in time.
-    for span in world.attempts[-1].waits if world.attempts and world.cut.engine != "strict" else ():
-        if span.service == "just misses" and span.ended and span.error is None and not span.has_worked:
-            bound.pop(span.place, None)
     return begun, bound
 
 
@@ -237,14 +233,28 @@ def _without_lost_tries(world: AdoptedWorld, attempt: Attempt) -> Attempt:
     return dataclasses.replace(attempt, spans=[kept[span] for span in attempt.spans if span in kept], work=work)
 
 
-def _allow_other_failures(world: AdoptedWorld, bound: dict[object, Span]) -> None:
-    """Let a wait fail in another way, if the journal can't say how it has failed.
+def _in_both_numberings(world: AdoptedWorld) -> list[Attempt]:
+    """Return the earlier attempts with and without their lost tries, since a replay may meet such a try or skip it."""
+    return [*world.earlier, *(_without_lost_tries(world, each) for each in world.earlier)]
 
-    It must still not succeed, and not run again.
-    """
-    earlier = [span for attempt in world.earlier for span in attempt.waits if span.ended]
-    lacks_cause = any(_is_unstored(world, span) for span in earlier)
-    failed = {span.place for span in earlier if span.error is not None}
-    for span in world.attempts[-1].waits if world.attempts and lacks_cause else ():
-        if span.error is not None and span.place in failed and span.place in bound:
-            bound[span.place] = dataclasses.replace(bound[span.place], error=span.error)
+
+def _choices(world: AdoptedWorld, bound: dict[object, Span]) -> oracle.Choices:
+    """Return the outcomes that each bound wait may give, since an old journal can leave several open. No such step may run again."""
+    mixed = _mixed(world, _in_both_numberings(world))
+    has_deadline = "group(" in world.program.text and "timeout=" in world.program.text
+    has_timer = "timeout(" in world.program.text or "wait_for(" in world.program.text
+    lacks_cause = any(_is_unstored(world, span) for attempt in world.earlier for span in attempt.waits)
+    choices: oracle.Choices = {}
+    for place, span in bound.items() if world.cut.engine != "strict" else ():
+        choices[place] = {span.outcome, *mixed.get(place, ())}
+        # A step whose error was never stored waits in a replay, until a timer or the deadline of an ask in its task group cancels it.
+        # No engine stored the `InvalidRequest` of a try that began while the thread of the previous try still ran.
+        if (has_timer or has_deadline) and (_is_unstored(world, span) or "InvalidRequest" in choices[place]):
+            choices[place].add("CancelledError")
+        # That step no longer fails first, so the ask that its error had cancelled reaches its deadline.
+        if has_deadline and lacks_cause and span.kind == "ask" and span.outcome == "CancelledError":
+            choices[place].add("DeadlineExceeded")
+        # Such a step ends together with its timeout. The stored result of its first run then looks like that of a step that was in time.
+        if span.service == "just misses" and span.outcome == "CancelledError":
+            choices[place].add("1")
+    return choices

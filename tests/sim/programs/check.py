@@ -6,6 +6,7 @@ import math
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
+from coterie.durable.encoding.failures import is_overtime
 from tests.sim.programs import oracle
 from tests.sim.programs.asked import AskedWorld
 from tests.sim.programs.grammar import Program
@@ -139,7 +140,8 @@ def is_stuck_by_its_own_error(world: World) -> bool:
     last = world.attempts[-2]  # The end of the run may have cut off the very last one.
     if last.ending != "retry" or last.has_departed:
         return False
-    if world.fault.kind == "timeout" and "sleep(" in world.program.text:  # The sleeps alone can outlast the timeout of the class.
+    # The sleeps alone can outlast the timeout of the class.
+    if world.fault.kind == "timeout" and "sleep(" in world.program.text and last.error is not None and is_overtime(last.error):
         return True
     if len(world.attempts) < MAX_ATTEMPTS or world.program.signals is not None:
         return False

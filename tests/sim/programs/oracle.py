@@ -14,10 +14,12 @@ from tests.sim.programs.history import Attempt, Span
 
 _TOO_LATE: Final = ("GaveUp", "Refused", "DeadlineExceeded")  # No cancel interrupts the work that follows such an outcome.
 
+type Choices = dict[object, set[str]]
+
 
 def violations(attempts: list[Attempt], crashes: int) -> Iterator[str]:
     yield from _wrong_effects(attempts, crashes)
-    yield from departures(attempts, {}, {})
+    yield from departures(attempts, {}, {}, {})
     yield from _wrong_cancels(attempts)
     for span in (span for attempt in attempts for span in attempt.waits):
         if span.outcome in ("ConnectionError", "HandlerFailed"):
@@ -60,12 +62,13 @@ def _wrong_cancels(attempts: list[Attempt]) -> Iterator[str]:
                 yield f"wrong cancel: it interrupts {span}, for which it is too late"
 
 
-def departures(attempts: list[Attempt], begun: dict[object, Span], bound: dict[object, Span]) -> Iterator[str]:
+def departures(attempts: list[Attempt], begun: dict[object, Span], bound: dict[object, Span], choices: Choices) -> Iterator[str]:
     """Yield each act by which an attempt leaves the path of the earlier ones.
 
     Args:
         begun: The work of the earlier attempts, by its place.
         bound: The outcomes that new work has followed, in the order in which the method got them.
+        choices: The waits that may give one of several outcomes, until new work has followed one.
     """
     for number, attempt in enumerate(attempts, 1):
         firsts: dict[object, tuple[float, Span]] = {}
@@ -78,7 +81,7 @@ def departures(attempts: list[Attempt], begun: dict[object, Span], bound: dict[o
         if attempt.ending in ("done", "letter"):
             acts.append((math.inf, "ends its message"))
         for moment, act in acts[:1]:  # A later act can only have more behind it.
-            for violation in _omissions(attempt, moment, begun, bound):
+            for violation in _omissions(attempt, moment, begun, bound, choices):
                 yield violation.replace("…", f"attempt {number} {act}")
 
         begun |= {place: span for place, (_, span) in firsts.items()}
@@ -86,20 +89,25 @@ def departures(attempts: list[Attempt], begun: dict[object, Span], bound: dict[o
         for span in outcomes_before(attempt, latest):
             if span.place in begun or (span.kind == "patch" and span.service != "retired"):
                 bound.setdefault(span.place, span)
+            if span.place in choices:
+                choices[span.place] = {span.outcome}
 
 
-def _omissions(attempt: Attempt, moment: float, begun: dict[object, Span], bound: dict[object, Span]) -> Iterator[str]:
+def _omissions(attempt: Attempt, moment: float, begun: dict[object, Span], bound: dict[object, Span], choices: Choices) -> Iterator[str]:
     asked = {span.place for span in attempt.waits if span.began < moment}
     yield from (f"left the path: … before it has asked for {span}" for place, span in begun.items() if place not in asked)
     met = {span.place: span for span in outcomes_before(attempt, moment)}
+    order = []
     for place, span in bound.items():
         outcome = met[place].outcome if place in met else "nothing"
-        if outcome != span.outcome and (span.outcome, outcome) != ("False", "nothing"):  # Older code may lack a patch that was False.
+        lacks_patch = (span.outcome, outcome) == ("False", "nothing")  # Older code may lack a patch that was False.
+        if outcome not in choices.get(place, {span.outcome}) and not lacks_patch:
             yield f"other outcome: …, but {span} has given {outcome} in place of {span.outcome}"
         elif place in met and met[place].now != span.now and outcome != "CancelledError":
             yield f"other time: …, but now() after {span} differs by {met[place].now - span.now} ms"
-    # The method itself decides when it stops a wait, or asks for a patch.
-    order = [place for place, span in bound.items() if span.outcome != "CancelledError" and span.kind != "patch"]
+        # The method itself decides when it stops a wait, or asks for a patch. Another outcome has its own place in the order.
+        if outcome == span.outcome != "CancelledError" and span.kind != "patch":
+            order.append(place)
     if order != [place for place in met if place in order]:
         yield "other order: …, but has got its outcomes in another order"
 
