@@ -68,6 +68,7 @@ class FormatGate:
         self._limits = limits
         self._topology = Topology()
         self._quorum_since = -math.inf  # The leadership last changed at this time.
+        self._unknown_since = math.inf  # The version of some server has been unknown since this time.
         self._format = state.format  # The held requests were last compared with this format.
         self._held: list[_Held] = []
         # This is true once the node has applied one of the commands below. Until then, its format may be that of a log that it replays.
@@ -81,6 +82,7 @@ class FormatGate:
         if topology.quorum_state != self._topology.quorum_state:
             self._quorum_since = self._ports.now()
         self._topology = topology
+        self._unknown_since = min(self._unknown_since, self._ports.now()) if self._unknown else math.inf
         self._release()
         self.applied()
 
@@ -116,6 +118,9 @@ class FormatGate:
             _fail(held, Overloaded(text, reason="queue_full"))
         elif self._topology.lacking(needs):
             _fail(held, _mismatch(self._topology, needs))
+        elif needs > OLDEST_PEER and now >= self._unknown_since + TIMEOUT:
+            # Gossip would have found a server that runs. Each registration of an actor makes such a request, so it must not wait.
+            _fail(held, NoQuorum(f"nothing was changed: {self._describe_unknown()}", reason="no_leader"))
         else:
             self._held.append(held)
             self.wake_at = min(self.wake_at, held.deadline)
@@ -146,7 +151,7 @@ class FormatGate:
     def _too_late(self, held: _Held, now: float) -> CoterieError:
         topology = self._topology
         if held.needs > OLDEST_PEER and self._unknown:
-            why = f"the version of {', '.join(sorted(self._unknown))} is unknown; start that node, or remove it from the quorum"
+            why = self._describe_unknown()
         elif topology.has_quorum and self._quorum_since <= held.began:
             is_sure = now - held.began >= topology.detection_time
             return late_error(f"nothing was changed within the deadline; {IF_BUSY}", is_sure=is_sure, reason="no_commit")
@@ -160,6 +165,9 @@ class FormatGate:
     def _unknown(self) -> frozenset[str]:
         """The servers whose version gossip doesn't tell, because they are away."""
         return self._topology.servers - self._topology.makes.keys() - {self._node}
+
+    def _describe_unknown(self) -> str:
+        return f"the version of {', '.join(sorted(self._unknown))} is unknown; start that node, or remove it from the quorum"
 
     def _all_read(self, form: int) -> bool:
         topology = self._topology

@@ -426,7 +426,10 @@ class FirstMessage(Batching):
             return
         # The retry prefers another process, which may have 0.11.0, and can then finish the message.
         message = self._messages[0]
-        self.note_retry("its message has begun under the rules of 0.11.0, so this process continues it once all nodes have 0.12.0")
+        self.note_retry(
+            "its message has begun under the rules of 0.11.0, so this process continues it once all nodes have 0.12.0; "
+            "upgrade the others, and start a node that is down, or remove it with `coterie leave`"
+        )
         # The wait counts as no failure, since a process of 0.11.0 may limit the attempts.
         self._pause_without_failure(message, ADOPTION_PAUSE)
         self._read_at = -math.inf

@@ -171,6 +171,14 @@ def test_a_worker_begins_the_newest_format_only_if_all_servers_read_it():
     assert node.state.format == NEWEST_FORMAT
 
 
+def test_a_server_that_stays_away_delays_no_further_request_for_the_newest_format():
+    node = node_in(OLDEST_PEER, members("n2", known={"n1", "n2"}))
+    node.run(formats.TIMEOUT)
+    node.ask(members("n1", known={"n1", "n2"}, term=2))
+    with pytest.raises(NoQuorum, match="the version of n3 is unknown; start that node"):
+        node.ask(request(BeginNewest())).get(timeout=0)
+
+
 def test_a_held_request_is_overloaded_only_if_it_has_not_waited_through_an_election():
     node = node_in(FORMAT_5, members(""))
     node.commits = False
