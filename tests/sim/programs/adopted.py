@@ -239,7 +239,7 @@ def _in_both_numberings(world: AdoptedWorld) -> list[Attempt]:
 
 
 def _choices(world: AdoptedWorld, bound: dict[object, Span]) -> oracle.Choices:
-    """Return the outcomes that each bound wait may give, since an old journal can leave several open. No such step may run again."""
+    """Return the bound waits for which an old journal leaves several outcomes open. No such step may run again."""
     mixed = _mixed(world, _in_both_numberings(world))
     has_deadline = "group(" in world.program.text and "timeout=" in world.program.text
     has_timer = "timeout(" in world.program.text or "wait_for(" in world.program.text
@@ -257,4 +257,4 @@ def _choices(world: AdoptedWorld, bound: dict[object, Span]) -> oracle.Choices:
         # Such a step ends together with its timeout. The stored result of its first run then looks like that of a step that was in time.
         if span.service == "just misses" and span.outcome == "CancelledError":
             choices[place].add("1")
-    return choices
+    return {place: each for place, each in choices.items() if len(each) > 1}

@@ -68,7 +68,7 @@ def departures(attempts: list[Attempt], begun: dict[object, Span], bound: dict[o
     Args:
         begun: The work of the earlier attempts, by its place.
         bound: The outcomes that new work has followed, in the order in which the method got them.
-        choices: The waits that may give one of several outcomes, until new work has followed one.
+        choices: The waits that may give one of several outcomes, until new work has followed one. They have no fixed place in the order.
     """
     for number, attempt in enumerate(attempts, 1):
         firsts: dict[object, tuple[float, Span]] = {}
@@ -97,7 +97,6 @@ def _omissions(attempt: Attempt, moment: float, begun: dict[object, Span], bound
     asked = {span.place for span in attempt.waits if span.began < moment}
     yield from (f"left the path: … before it has asked for {span}" for place, span in begun.items() if place not in asked)
     met = {span.place: span for span in outcomes_before(attempt, moment)}
-    order = []
     for place, span in bound.items():
         outcome = met[place].outcome if place in met else "nothing"
         lacks_patch = (span.outcome, outcome) == ("False", "nothing")  # Older code may lack a patch that was False.
@@ -105,9 +104,8 @@ def _omissions(attempt: Attempt, moment: float, begun: dict[object, Span], bound
             yield f"other outcome: …, but {span} has given {outcome} in place of {span.outcome}"
         elif place in met and met[place].now != span.now and outcome != "CancelledError":
             yield f"other time: …, but now() after {span} differs by {met[place].now - span.now} ms"
-        # The method itself decides when it stops a wait, or asks for a patch. Another outcome has its own place in the order.
-        if outcome == span.outcome != "CancelledError" and span.kind != "patch":
-            order.append(place)
+    # The method itself decides when it stops a wait, or asks for a patch.
+    order = [place for place, span in bound.items() if span.outcome != "CancelledError" and span.kind != "patch" and place not in choices]
     if order != [place for place in met if place in order]:
         yield "other order: …, but has got its outcomes in another order"
 
