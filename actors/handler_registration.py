@@ -68,7 +68,7 @@ def complete(registration: RegisterHandler) -> RegisterHandler:
             continue
         remedy = f"use {' or '.join(map(repr, valid)) if valid else 'a string'}"
         if field == "each" and value == "cluster":
-            remedy += '; only a function with @cluster.on(topic, each="cluster") runs once in the cluster'
+            remedy += '; only a function with @cluster.on(topic, each="cluster", name=…) runs once in the cluster'
         raise InvalidRequest(f"{field if given is not None else attribute}={value!r:.80}: {remedy}")
     if values["each"] == "process" and not values["name"]:
         # A per-process handler needs a name, because each node has only one main handler.

@@ -339,7 +339,7 @@ class RegisterHandler(Request[bool]):
     `handler_name`, `each`, `start_at` or `handler_topics` applies. See `HandlerActor`.
 
     Any other pykka actor needs `topics`, and gets each record in `on_receive`. So does a `HandlerActor` with `type`. The rules are those of
-    `Cluster.on`, including `each="cluster"`. The default name is that of the actor's class, with the topics.
+    `Cluster.on`, including `each="cluster"`, which requires a `name`. Otherwise the default name is that of the class, with the topics.
 
     If `ref` is a class, the cluster runs one instance of it. With `each="key"`, it runs one for each key.
 

@@ -48,7 +48,7 @@ class Decorators:
         self,
         topic: str,
         *,
-        each: Each | Literal["cluster"] = "node",
+        each: Each | Literal["cluster"] | None = None,
         start: StartAt | None = None,
         name: str | None = None,
         type: object = None,  # noqa: A002 - as in `RegisterHandler`
@@ -56,7 +56,7 @@ class Decorators:
         """Call a function with each record of a topic, one at a time.
 
         ```python
-        @cluster.on("orders.created")
+        @cluster.on("orders.created", each="cluster", name="book")
         def book(order: Order) -> None: ...
         ```
 
@@ -69,19 +69,22 @@ class Decorators:
 
         Args:
             topic: A topic, or a pattern with the wildcards `*`, `?` and `[…]`.
-            each: How often the function gets each record.
+            each: How often the function gets each record. It is required.
                 `node`: once on each host, in one of its processes, which continues where the previous one stopped.
                 `process`: once in each process.
                 `cluster`: once in the whole cluster, in one process at a time. Another one continues when that process ends.
             start: Where a new function begins: `now` (the default), or at the `oldest` record that the node still has.
-            name: The name under which the node stores the function's position. By default, its own name and the topic.
+            name: The name under which coterie stores the function's position. It is required, unless `each` is `process`.
             type: The type of the records, in place of the parameter's annotation.
+
+        Raises:
+            InvalidRequest: `each` or `name` is missing, or a value is not valid.
         """
         begins = "now" if start is None else start
         if callable(topic):
-            raise TypeError('use @cluster.on("topic"), with the name of the topic')
+            raise TypeError('use @cluster.on("topic", each=…, name=…), with the name of the topic')
         if not isinstance(topic, str) or not topic:
-            raise InvalidRequest(f"topic={topic!r:.80}: give the name of a topic or a pattern, as in @cluster.on('orders.*')")
+            raise InvalidRequest(f"topic={topic!r:.80}: give the name of a topic or a pattern, as in @cluster.on('orders.*', …)")
         with IMPORTING:
             from coterie.topics.function import TopicFunction
 

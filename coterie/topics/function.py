@@ -48,7 +48,7 @@ class TopicFunction:
         function: Callable[..., object],
         topics: str,
         name: str | None,
-        each: Each | Literal["cluster"],
+        each: Each | Literal["cluster"] | None,
         start: StartAt,
         loop: EventLoop,
         names: Mapping[str, object] | None = None,
@@ -56,10 +56,13 @@ class TopicFunction:
     ) -> None:
         topics, name, each, start = plain(topics), plain(name), plain(each), plain(start)
         if not callable(function):
-            raise InvalidRequest(f"{function!r:.80} is not a function; write @cluster.on({topics!r}) in the line before `def`")
+            raise InvalidRequest(f"{function!r:.80} is not a function; write @cluster.on({topics!r}, …) in the line before `def`")
         for field, value, valid in (("each", each, ("node", "process", "cluster")), ("start", start, ("now", "oldest"))):
-            if value not in valid:
+            if value is not None and value not in valid:
                 raise InvalidRequest(f"{field}={value!r}: use {' or '.join(map(repr, valid))}")
+        self.handler_name = name or f"{getattr(function, '__name__', type(function).__name__)} on {topics}"
+        if each is None or not (name or each == "process"):
+            raise InvalidRequest(_missing_options(function, topics, each, self.handler_name))
         if not (kind is None or isinstance(kind, type) or get_origin(kind) or type(kind).__module__.startswith("typing")):
             raise InvalidRequest(f"type={kind!r:.80}: pass a type, such as a dataclass or `Order | Refund`")
         self._given_type = kind
@@ -67,7 +70,6 @@ class TopicFunction:
         self.function = body_runs(function)
         self.handler_topics, self.each, self.start_at = topics, each, start
         self.handler_function = fingerprint(function)
-        self.handler_name = name or f"{getattr(function, '__name__', type(function).__name__)} on {topics}"
         if each == "cluster" and len(self.handler_name.encode()) > MAX_CLUSTER_NAME:
             raise InvalidRequest(f"the name {self.handler_name!r:.80} has more than {MAX_CLUSTER_NAME} bytes; pass a shorter name=…")
         self.began: Began = lambda cancel: None  # a `TurnHandler` replaces it, to cancel a coroutine
@@ -147,7 +149,7 @@ class TopicFunction:
             if takers[0].name in ("self", "cls"):
                 raise InvalidRequest(
                     f"{self} is a method, and no object supplies its {takers[0].name!r}; decorate a plain function, "
-                    f"or register the method of an object with cluster.on({self.handler_topics!r})(obj.{self.defined.__name__})"
+                    f"or register the method of an object with cluster.on({self.handler_topics!r}, …)(obj.{self.defined.__name__})"
                 )
             raise InvalidRequest(
                 f"{self} has the parameter {extra[0].name!r}; take only the content, and if you need it, a parameter of the type Record"
@@ -238,3 +240,15 @@ class TopicFunction:
             for scope in SCOPES:
                 stack.enter_context(scope(self.handler_name, record))
             self._loop.resolve(call(), self.began, self._kind)
+
+
+def _missing_options(function: object, topics: str, each: str | None, name: str) -> str:
+    """Return the error for a function without `each` or `name`, with the values that 0.11.0 used as defaults."""
+    if each is None:
+        problem = "needs `each`: 'cluster' handles a record once, 'node' once on each host, and 'process' in every process"
+    else:
+        problem = "needs a `name`, under which its position is stored, so that renaming the function loses no records"
+    return (
+        f"the function {name_of(function)} {problem}. If it has run with coterie 0.11.0 or earlier, "
+        f"@cluster.on({topics!r}, each={each or 'node'!r}, name={name!r}) keeps its behaviour and its position"
+    )

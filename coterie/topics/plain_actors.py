@@ -66,9 +66,13 @@ class ActorFunction(TopicFunction):
             raise InvalidRequest(f"start_at={start_at!r:.80}: use 'now' or 'oldest'")
         assert each != "key"  # `Registration` has refused that
         _check_receiver(cls)
-        super().__init__(
-            self._ask, topics, name or f"{cls.__name__} on {topics}", each or "node", start_at or "now", loop, kind=message.type
-        )
+        default_name = f"{cls.__name__} on {topics}"
+        if each == "cluster" and not name:
+            raise InvalidRequest(
+                f"{self} needs a `name` with each='cluster', under which its position is stored, so that renaming the class loses no "
+                f"records. If it has run with coterie 0.11.0 or earlier, name={default_name!r} keeps its position"
+            )
+        super().__init__(self._ask, topics, name or default_name, each or "node", start_at or "now", loop, kind=message.type)
         self.handler_function = cls.__qualname__  # without the module, whose name depends on how it was started
         self._prepare()  # unlike an annotation, the type must be complete now
 

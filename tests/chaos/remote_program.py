@@ -51,7 +51,7 @@ class Work:
         def here(data: bytes, record: Record) -> None:
             self.note("process", record.seq)
 
-        @self.cluster.on("records", each="cluster", start="oldest")
+        @self.cluster.on("records", each="cluster", start="oldest", name="once on records")
         def once(data: bytes, record: Record) -> None:
             self.note("cluster", record.seq)
 

@@ -56,7 +56,7 @@ def main(role: str, data_dir: str, port: str) -> None:
     # These limits are reached within the first third of the time.
     limits = {"retain_records": 100, "trailing_entries": 100, "command_snapshot_every": 100}
     cluster = Cluster(node_id="host", bootstrap=True, data_dir=data_dir, request_timeout=60, **addresses, **limits)
-    cluster.on("orders", each="cluster")(book)
+    cluster.on("orders", each="cluster", name="book on orders")(book)
     cluster.actor(name="counter", each="key")(Counter)
     task = cluster.task(keep=10)(query)
     with cluster:

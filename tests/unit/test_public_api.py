@@ -95,7 +95,7 @@ from coterie import Cluster
 
 ANY = "127.0.0.1:0"
 cluster = Cluster(node_id="n1", bootstrap=True, raft_addr=ANY, mem_bind=ANY, mgmt_addr=ANY, data_dir=sys.argv[1])
-cluster.on("orders")(lambda data: None)
+cluster.on("orders", each="node", name="listener on orders")(lambda data: None)
 with cluster:
     cluster.publish("orders", b"42", acks="all", timeout=60)
 print(*sys.modules)

@@ -180,7 +180,7 @@ def test_a_parent_replaces_a_supervisor_that_has_failed(config: Config, tmp_path
 @pytest.mark.parametrize("each", ["node", "process", "cluster"])
 def test_an_actor_gets_typed_records_with_retries_and_dead_letters(node: SupervisorRef, config: Config, each: Any) -> None:
     seen, topic = list[Any](), f"orders.{each}"
-    registration = RegisterHandler(Billing.start(seen), topics=f"{topic}*", type=Order, each=each)
+    registration = RegisterHandler(Billing.start(seen), topic, topics=f"{topic}*", type=Order, each=each)
     if config.is_client and each == "node":
         with pytest.raises(InvalidRequest, match="is a client"):
             node.ask(registration)
@@ -198,11 +198,11 @@ def test_records_wait_while_no_actor_lives(node: SupervisorRef, config: Config) 
     for each in ("cluster",) if config.is_client else ("cluster", "node"):
         seen, topic, orders = list[Any](), f"waiting.{each}", [Order(number) for number in range(1, 7)]
         first = Billing.start(seen, last=2)
-        node.ask(RegisterHandler(first, topics=topic, type=Order, each=each))
+        node.ask(RegisterHandler(first, topic, topics=topic, type=Order, each=each))
         node.ask(PublishMany(topic, orders[:4]))
         assert first.actor_stopped.wait(TIMEOUT)
         node.ask(PublishMany(topic, orders[4:]))
-        node.ask(RegisterHandler(Billing.start(seen).proxy(), topics=topic, type=Order, each=each))
+        node.ask(RegisterHandler(Billing.start(seen).proxy(), topic, topics=topic, type=Order, each=each))
         eventually(lambda seen=seen: Order(6) in seen)
         assert seen == orders
         assert node.ask(DeadLetters(topic)).letters == ()
@@ -237,6 +237,7 @@ def test_mistakes_get_a_remedy(node: SupervisorRef) -> None:
     for message, text in (
         (RegisterHandler(actor, type=Order), "topics=None"),
         (RegisterHandler(actor, topics="t", each="host"), "each='host': use"),
+        (RegisterHandler(actor, topics="t", each="cluster"), "needs a `name`.* name='Billing on t' keeps its position"),
         (RegisterHandler(actor, topics="t", start_at="then"), "start_at='then': use"),
         (RegisterHandler(actor, topics="t", name=5.5), "name=5.5: use"),
         (RegisterHandler(actor, topics="t", type=Order(1)), "pass a type"),
@@ -329,6 +330,6 @@ def test_a_stopping_supervisor_answers_the_actor_that_it_waits_for(config: Confi
             answers.put(parent.run(lambda: 42))
             parent.run(int).get()
 
-    ref.ask(RegisterHandler(Asking.start([]), topics="asking", each="cluster"))
+    ref.ask(RegisterHandler(Asking.start([]), "asking", topics="asking", each="cluster"))
     ref.tell(Publish("asking", 1))
     assert [answers.get(timeout=TIMEOUT).get(timeout=TIMEOUT) for _ in range(2)] == [True, 42]

@@ -97,11 +97,11 @@ def test_stop_all_moves_only_registered_actors_before_the_supervisor(cluster: Cl
 def test_a_hung_on_stop_keeps_the_turn_only_for_its_grace(cluster: Cluster) -> None:
     seen, released = queue.Queue[Any](), threading.Event()
     first = Saver.start(seen, released.wait)
-    cluster.register(first, topics="hung", type=int, each="cluster", grace="100ms")
+    cluster.register(first, name="hung", topics="hung", type=int, each="cluster", grace="100ms")
     cluster.publish("hung", 1)
     assert seen.get(timeout=TIMEOUT) == 1
     first.stop(block=False)
-    cluster.register(Saver.start(seen), topics="hung", type=int, each="cluster")
+    cluster.register(Saver.start(seen), name="hung", topics="hung", type=int, each="cluster")
     cluster.publish("hung", 2)
     assert seen.get(timeout=TIMEOUT) == 2
     released.set()
@@ -111,7 +111,7 @@ def test_on_stop_may_stop_the_supervisor(cluster: Cluster, config: Config) -> No
     seen = queue.Queue[Any]()
     node = ClusterSupervisor.start(config)
     actor = Saver.start(seen, node.stop)
-    node.ask(RegisterHandler(actor, topics="last", each="cluster", grace="1h"))
+    node.ask(RegisterHandler(actor, name="last", topics="last", each="cluster", grace="1h"))
     cluster.publish("last", 1)
     assert seen.get(timeout=TIMEOUT) == b"1"
     assert actor.stop(timeout=TIMEOUT)

@@ -57,7 +57,7 @@ def test_a_client_has_the_whole_api(nodes):
     def here(data: bytes):
         seen.put(("process", data))
 
-    @client.on("api", each="cluster")
+    @client.on("api", each="cluster", name="once on api")
     def once(data: bytes):
         seen.put(("cluster", data))
 
@@ -185,7 +185,7 @@ def test_requests_under_way_take_effect_once_or_say_that_they_may_have(nodes, ro
 def test_a_function_continues_on_another_node_with_the_next_record(nodes, roaming, each):
     topic, seen, go_on = f"moving.{each}", [], threading.Event()
 
-    @roaming.client.on(topic, each=each)
+    @roaming.client.on(topic, each=each, name=f"collect on {topic}")
     def collect(number: int):
         seen.append(number)
         go_on.wait(WAIT)
@@ -292,7 +292,7 @@ def test_a_script_forks_and_frees_its_lock_when_it_exits(nodes, tmp_path, monkey
 
 def test_what_needs_a_node_is_refused(nodes):
     client = client_of(nodes)
-    client.on("refused")(lambda data: None)
+    client.on("refused", each="node", name="listener on refused")(lambda data: None)
     with pytest.raises(InvalidRequest, match=r'each="node", but this process is a client.*each="cluster"'):
         client.start()
     with pytest.raises(InvalidRequest, match="the main handler"):

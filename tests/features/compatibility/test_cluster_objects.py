@@ -119,7 +119,10 @@ os.wait()
     ("program", "warned"),
     [
         ("unstarted.PATIENCE = 0.01; Cluster(handler=HandlerActor, **settings); warned.wait(60); role = 'too late'", ["parent"]),
-        ("cluster = AsyncCluster(**settings); cluster.on('a')(lambda data: None); cluster.job(every=1)(lambda: None)", ["parent"]),
+        (
+            "cluster = AsyncCluster(**settings); cluster.on('a', each='node', name='a')(lambda data: None); cluster.job(every=1)(lambda: None)",
+            ["parent"],
+        ),
         ("Cluster(**settings)", []),
         ("Cluster(handler=HandlerActor, **settings); cluster = Cluster(handler=HandlerActor, **settings).start()", []),
         ("exec('Cluster(handler=HandlerActor, **settings)', globals() | {'__name__': 'imported_by_a_tool'})", []),
@@ -140,7 +143,7 @@ def test_a_cluster_with_work_that_nobody_starts_warns_once(program: str, warned:
 def test_a_second_cluster_object_warns_about_the_functions_of_the_first(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     def cell() -> Cluster:
         cluster = Cluster(config(data_dir=tmp_path))
-        cluster.on("orders", name="book")(lambda data: None)
+        cluster.on("orders", each="node", name="book")(lambda data: None)
         cluster.on("orders", name="cache", each="process")(lambda data: None)
         cluster.job(every="1h", name="report")(lambda: None)
         return cluster

@@ -28,7 +28,7 @@ def test_each_stored_message_takes_effect_once(directory: Path, source: str) -> 
     with cluster_from(HERE, source, directory) as cluster:
         assert state_of("billing") == [1, *IN_OUTBOX]
         assert state_of("audit") == [1, 2]
-        cluster.on("booked", name="reader", type=int, start="oldest")(booked.put)
+        cluster.on("booked", each="node", name="reader", type=int, start="oldest")(booked.put)
         cluster.register(Audit, name="audit")
         cluster.register(Billing, name="billing", topics="sales")
         entries = [1, *IN_OUTBOX, *WAITING, 3]

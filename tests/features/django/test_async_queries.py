@@ -309,13 +309,13 @@ counted, waiting = LightFuture(), threading.Semaphore(0)
 async def wait(order: int) -> None:
     await sync_to_async(lambda: waiting.release() or counted.get(timeout=30))()
 
-@cluster.on("counts", name="count")
+@cluster.on("counts", each="node", name="count")
 async def count(order: int) -> None:
     counted.set(await Note.objects.acount())
 
 with cluster:
     for topic in ("sales", "refunds"):
-        cluster.on(topic, name=topic)(wait)
+        cluster.on(topic, each="node", name=topic)(wait)
         cluster.publish(topic, 1)
         assert waiting.acquire(timeout=20)
     cluster.publish("counts", 1)
@@ -627,7 +627,7 @@ async def apart() -> int:
         return await sync_to_async(threading.get_native_id)()
 
 reporter = task(report)
-cluster.on("numbers", name="listener")(report)
+cluster.on("numbers", each="node", name="listener")(report)
 of_service = asyncio.run(look())
 with cluster:
     reporter.enqueue().result(30)

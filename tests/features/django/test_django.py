@@ -165,7 +165,7 @@ def test_a_worker_refuses_invalid_flags(project: Project) -> None:
 @long
 def test_commands_and_servers_work_as_clients(project: Project) -> None:
     hosts, secret, tasks = free_entry(), new_secret(), project.directory / "shop" / "tasks.py"
-    tasks.write_text(tasks.read_text().replace('"orders",', '"orders", each="cluster",'))
+    tasks.write_text(tasks.read_text().replace('each="node"', 'each="cluster"'))
     project.environment |= {"COTERIE_HOSTS": hosts, "COTERIE_SECRET": secret}
     with Cluster(hosts=hosts, secret=secret, bootstrap_expect=1, data_dir=project.directory / "node", isolation="thread"):
         assert PRODUCED in project.manage("produce")

@@ -34,11 +34,11 @@ class Handler:
 
 cluster = Cluster(SETTINGS, handler=Handler(), repl_retry="10ms")
 
-@cluster.on("plain")
+@cluster.on("plain", each="node", name="plain on plain")
 def plain(number: int):
     results.put(query(f"select {number}"))
 
-@cluster.on("async")
+@cluster.on("async", each="node", name="coroutine on async")
 async def coroutine(number: int):
     results.put(await sync_to_async(query)(f"select {number}"))
 
@@ -143,7 +143,7 @@ with cluster:
         task = cluster.task(concurrency=1)(function)
         [task.enqueue().result(30) for _ in range(3)]
         check("task")
-        cluster.on(function.__name__)(function)
+        cluster.on(function.__name__, each="node", name=function.__name__)(function)
         cluster.publish_many(function.__name__, [b"1", b"2", b"3"], acks="all")
         check("topic")
     cluster.job()(lambda: plain())

@@ -323,7 +323,7 @@ logging.basicConfig(level="ERROR")
 cluster = coterie.Cluster(**ast.literal_eval(sys.argv[1]))
 records = queue.SimpleQueue()
 
-@cluster.on("orders", each="cluster")
+@cluster.on("orders", each="cluster", name="bill on orders")
 def bill(order: int):
     records.put(order)
 

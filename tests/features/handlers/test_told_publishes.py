@@ -38,7 +38,7 @@ def attach(cluster: Cluster, kind: str, work: Callable[[bytes], None]) -> pykka.
         work(data)
 
     if kind in ("function", "async", "turn"):
-        cluster.on(kind, each="cluster" if kind == "turn" else "node")(coroutine if kind == "async" else work)
+        cluster.on(kind, each="cluster" if kind == "turn" else "node", name=kind)(coroutine if kind == "async" else work)
         return None
     actor = (Plain if kind == "actor" else Handler).start()
     cluster.ref.ask(RegisterHandler(actor, name=kind, topics=kind, type=bytes if kind == "typed" else None))
@@ -56,7 +56,7 @@ def test_tells_outlast_a_full_window(directory: Path, kind: str) -> None:
 
     with single(directory, repl_window=4, slow_member_timeout=600) as cluster:
 
-        @cluster.on("parts")
+        @cluster.on("parts", each="node", name="collect on parts")
         def collect(number: int) -> None:
             proceed.wait(60)
             seen.append(number)
@@ -78,7 +78,7 @@ def test_a_cycle_on_a_follower_moves_through_full_windows() -> None:
     with LocalCluster(2, repl_window=4, slow_member_timeout=600) as cluster:
         (node,) = cluster.followers
 
-        @node.on("tree")
+        @node.on("tree", each="node", name="grow on tree")
         def grow(depth: int) -> None:
             if depth == 2:
                 leaves.append(depth)
@@ -97,7 +97,7 @@ def test_tells_wait_for_a_quorum(tmp_path: Path, leads: bool) -> None:
     with LocalCluster(2, directory=tmp_path) as cluster:
         node, other = (cluster.leader, *cluster.followers)[:: 1 if leads else -1]
 
-        @node.on("in")
+        @node.on("in", each="node", name="relay on in")
         def relay(data: bytes) -> None:
             began.set()
             proceed.wait(60)
@@ -121,7 +121,7 @@ def test_tells_continue_on_the_next_node(directory: Path) -> None:
     killed: list[int] = []
     with single(directory) as cluster:
 
-        @cluster.on("in", each="cluster")
+        @cluster.on("in", each="cluster", name="relay on in")
         def relay(data: bytes) -> None:
             if killed:
                 return
@@ -131,7 +131,7 @@ def test_tells_continue_on_the_next_node(directory: Path) -> None:
                 if number == 150:
                     killed.append(kill_node(directory))
 
-        @cluster.on("out")
+        @cluster.on("out", each="node", name="collect on out")
         def collect(number: int) -> None:
             seen[number] = None
 
@@ -145,7 +145,7 @@ def test_tells_continue_on_the_next_node(directory: Path) -> None:
 def test_refusals_hold_no_record_and_show_in_the_status(directory: Path, isolation: str) -> None:
     with single(directory, max_payload=1024, isolation=isolation) as cluster:
 
-        @cluster.on("in")
+        @cluster.on("in", each="node", name="relay on in")
         def relay(data: bytes) -> None:
             for value in (bytes(1025), object(), bytes(1024)):
                 cluster.ref.tell(Publish("out", value))

@@ -63,7 +63,7 @@ def test_a_lock_is_free_at_once_after_its_whole_container_has_died(directory, se
 def test_a_stuck_topic_delays_neither_maps_nor_locks(tmp_path):
     cluster, go = Cluster(**ALONE, data_dir=tmp_path, repl_window=16, slow_member_timeout=120, request_timeout=120), threading.Event()
 
-    @cluster.on("logs")
+    @cluster.on("logs", each="node", name="hang on logs")
     def hang(line: bytes) -> None:
         go.wait(120)
 

@@ -118,7 +118,7 @@ def test_a_publisher_is_refused_and_a_function_keeps_its_records_as_letters(clus
     with refused():
         cluster.ref.ask(Publish("parcels", [new.paid]))
     got = queue.SimpleQueue()
-    cluster.on("parcels", name="new", type=new.Parcel)(lambda parcel: got.put(parcel.status))
+    cluster.on("parcels", each="node", name="new", type=new.Parcel)(lambda parcel: got.put(parcel.status))
     assert cluster.publish("parcels", old.paid).seq == 2
     (letter,) = eventually(lambda: cluster.dead_letters("parcels").letters)
     assert got.empty()
@@ -317,7 +317,7 @@ def test_a_restart_keeps_the_record_and_coroutines_are_refused(tmp_path):
 
     async def second_deploy():
         second = one_node(tmp_path, AsyncCluster)
-        second.on("parcels", name="new", type=new.Parcel, start="oldest")(lambda parcel: None)
+        second.on("parcels", each="node", name="new", type=new.Parcel, start="oldest")(lambda parcel: None)
         async with second:
             parcels, labels = second.map("parcels", new.Parcel), second.store("parcels", new.Parcel)
             order = second.actor_named("order", new.Order, key="7")

@@ -48,11 +48,11 @@ def cluster(tmp_path_factory):
 def test_values_come_back_equal(cluster):
     received = queue.SimpleQueue()
 
-    @cluster.on("payments")
+    @cluster.on("payments", each="node", name="paid on payments")
     def paid(payment: Card | Invoice):
         received.put(payment)
 
-    @cluster.on("limits")
+    @cluster.on("limits", each="node", name="limited on limits")
     def limited(limits: Limits):
         received.put(limits)
 
@@ -90,15 +90,15 @@ class GoldCharge:
 def test_a_publish_is_refused_only_if_its_function_would_lose_data(cluster):
     received = queue.SimpleQueue()
 
-    @cluster.on("charges")
+    @cluster.on("charges", each="node", name="charged on charges")
     def charged(charge: Charge):
         received.put(charge)
 
-    @cluster.on("gold.*")
+    @cluster.on("gold.*", each="node", name="charged_gold on gold.*")
     def charged_gold(charge: GoldCharge):
         received.put(charge)
 
-    cluster.on("raw", name="raw")(lambda data: received.put(data))  # noqa: PLW0108 - `put` has further parameters
+    cluster.on("raw", each="node", name="raw")(lambda data: received.put(data))  # noqa: PLW0108 - `put` has further parameters
     cluster.publish("charges", Envelope(Card("1")))
     assert received.get(timeout=30) == Charge(Card("1"))
     cluster.publish_many("gold.eu", [Charge(GoldCard("2", level=3))])

@@ -90,7 +90,7 @@ def keep(event, hint):
 
 sentry_sdk.init("http://key@127.0.0.1:1/1", before_send=keep, integrations=[CoterieIntegration()], auto_enabling_integrations=False)
 
-@cluster.on("orders")
+@cluster.on("orders", each="node", name="book on orders")
 async def book(customer: str) -> None:
     if customer:
         sentry_sdk.set_user({"id": customer})

@@ -105,7 +105,7 @@ def test_a_new_function_gets_no_old_records_if_its_node_restarts_before_it_finds
         def for_process(text: str) -> None:
             got.append(f"process: {text}")
 
-        @cluster.on("news", each="node")
+        @cluster.on("news", each="node", name="for_node on news")
         def for_node(text: str) -> None:
             got.append(f"node: {text}")
 

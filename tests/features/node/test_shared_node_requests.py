@@ -33,7 +33,7 @@ pytestmark = pytest.mark.usefixtures("forked_nodes")
 def test_the_node_counts_what_its_processes_lose(directory: Path) -> None:
     cluster = Cluster(node_id="n1", bootstrap=True, raft_addr=ANY, mem_bind=ANY, mgmt_addr=ANY, data_dir=directory)
 
-    @cluster.on("t")
+    @cluster.on("t", each="node", name="refuse on t")
     def refuse(data: bytes) -> None:
         raise RejectRecord("each dead letter is an event")
 

@@ -38,7 +38,7 @@ from coterie import Cluster, ConfigError, DeadlineExceeded
 
 cluster = Cluster(SETTINGS, data_dir="data")
 counts, handled, turns = cluster.map("counts", int), [], []
-cluster.on("hits")(lambda data: handled.append(int(data)))
+cluster.on("hits", each="node", name="listener on hits")(lambda data: handled.append(int(data)))
 patch()
 
 def add():

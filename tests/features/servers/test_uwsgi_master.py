@@ -31,7 +31,7 @@ async def remember(number: int):
     seen.append(number)
     handled[number].set()
 
-@cluster.on("numbers", each="cluster", start="oldest")
+@cluster.on("numbers", each="cluster", start="oldest", name="once on numbers")
 def once(number: int): ...
 
 cache.put("warm", 1)

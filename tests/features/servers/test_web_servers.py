@@ -111,7 +111,7 @@ cluster = Cluster({SETTINGS}, data_dir="data", processes=1)
 def in_greenlet() -> int:
     return os.getpid()
 
-@cluster.on("hits")
+@cluster.on("hits", each="node", name="hit on hits")
 def hit(number: int):
     in_greenlet.using(id=f"hit-{{number}}").enqueue()
 

@@ -149,7 +149,7 @@ def test_a_service_continues_when_coterie_run_has_repaired_its_node(directory: P
         node.wait_line("is running")
         service = Cluster(**ALONE, data_dir=directory)
 
-        @service.on("orders")
+        @service.on("orders", each="node", name="book on orders")
         def book(order: int) -> None:
             seen.append(order)
 

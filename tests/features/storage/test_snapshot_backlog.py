@@ -44,7 +44,7 @@ def test_a_topic_function_gets_its_backlog_after_a_snapshot(tmp_path):
         leader.join("n2", raft["n2"])
         with node("n3") as follower:
             leader.join("n3", raft["n3"])
-            follower.on("orders")(receive)
+            follower.on("orders", each="node", name="receive on orders")(receive)
             leader.publish("orders", 0, acks="all")
             eventually(lambda: handled)
         with node("n3") as follower:  # the function has not returned yet
@@ -56,6 +56,6 @@ def test_a_topic_function_gets_its_backlog_after_a_snapshot(tmp_path):
             leader.publish("other", number)
         with node("n3") as follower:
             eventually(lambda: topic(follower, "other").seq == 501)
-            follower.on("orders")(receive)
+            follower.on("orders", each="node", name="receive on orders")(receive)
             eventually(lambda: 39 in handled)
     assert handled == list(range(40))

@@ -227,7 +227,7 @@ def test_a_topic_function_on_a_method_is_refused_with_the_remedy():
     class Shop:
         def book(self, order: int) -> None: ...
 
-    with pytest.raises(InvalidRequest, match=r"book is a method, .* cluster\.on\('orders'\)\(obj\.book\)"):
-        cluster.on("orders")(Shop.book)
-    cluster.on("orders")(Shop().book)
+    with pytest.raises(InvalidRequest, match=r"book is a method, .* cluster\.on\('orders', …\)\(obj\.book\)"):
+        cluster.on("orders", each="node", name="book on orders")(Shop.book)
+    cluster.on("orders", each="node", name="book on orders")(Shop().book)
     cluster.stop()

@@ -302,7 +302,7 @@ def test_a_cluster_with_async_functions_leaves_no_event_loop_behind() -> None:
     def use_cluster() -> None:
         with LocalCluster(1) as cluster:
 
-            @cluster.on("t")
+            @cluster.on("t", each="node", name="receive on t")
             async def receive(data: bytes) -> None:
                 threads.append(threading.current_thread())
 

@@ -29,7 +29,7 @@ def book(order: int) -> None:
 def test_a_node_frees_their_connections_while_the_function_stays_elsewhere(tmp_path, monkeypatch):
     def application():
         cluster = Cluster.from_env()
-        cluster.on("orders", each="cluster")(book)
+        cluster.on("orders", each="cluster", name="book on orders")(book)
         return cluster
 
     def sockets():

@@ -62,7 +62,7 @@ def records_of_new_function(cluster, topic, each, hosts=1):
     """Publish before and after a function is added, and return what it gets."""
     got = []
     cluster.publish(topic, b"old")
-    cluster.on(topic, each=each)(lambda data: got.append(data))  # noqa: PLW0108 - `append` has no signature
+    cluster.on(topic, each=each, name=f"listener on {topic}")(lambda data: got.append(data))  # noqa: PLW0108 - `append` has no signature
     cluster.publish(topic, b"new")
     eventually(lambda: got.count(b"new") == hosts)
     return got
@@ -166,7 +166,7 @@ with LocalCluster() as cluster:
     with freezegun.freeze_time("2020-01-01"):
         for topic in "abcde":
             cluster.publish(topic, b"old")
-            cluster.on(topic)(lambda data: None)
+            cluster.on(topic, each="node", name=f"listener on {topic}")(lambda data: None)
 print("done")
 """
 

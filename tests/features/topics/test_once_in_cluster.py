@@ -35,7 +35,7 @@ def test_each_record_of_a_pattern_is_handled_once_and_in_order(cluster):
     seen = []
     cluster.publish("orders.a", -1, acks="all")
 
-    @cluster.on("orders.*", each="cluster")
+    @cluster.on("orders.*", each="cluster", name="book on orders.*")
     def book(number: int, record: Record) -> None:
         seen.append((record.topic, number))
 
@@ -60,13 +60,13 @@ def test_a_node_that_gets_the_function_later_continues_where_the_cluster_is(clus
     def handle(number: int) -> None:
         seen.append(number)
 
-    first.on("late", each="cluster")(handle)
+    first.on("late", each="cluster", name="handle on late")(handle)
     with first:
         eventually(lambda: "begun" in positions(cluster, "handle on late"), "the beginning is stored")
         cluster.publish("late", 0)
         eventually(lambda: seen, "a member outside the quorum handles the record")
     cluster.publish_many("late", [1, 2])  # no process has the function
-    cluster.on("late", each="cluster")(handle)
+    cluster.on("late", each="cluster", name="handle on late")(handle)
     cluster.publish("late", 3, acks="all")
     assert seen == [0, 1, 2, 3]
 
@@ -131,7 +131,7 @@ def test_a_holder_that_has_lost_the_lock_is_cancelled_and_fenced(cluster):
 def test_it_shares_its_process_with_the_locks_of_the_application(cluster):
     held = []
 
-    @cluster.on("locking", each="cluster")
+    @cluster.on("locking", each="cluster", name="locking on locking")
     def locking(data: bytes) -> None:
         with cluster.lock("inner") as inner:
             held.append(inner.token)
@@ -187,7 +187,7 @@ def test_an_async_cluster_runs_it_on_its_loop_unless_it_is_no_worker():
     async def main(worker):
         cluster, loops = AsyncCluster(node_id="n1", bootstrap=True, worker=worker, **PORTS), []
 
-        @cluster.on("a", each="cluster")
+        @cluster.on("a", each="cluster", name="handle on a")
         async def handle(number: int) -> None:
             loops.append(asyncio.get_running_loop())
 
@@ -206,4 +206,4 @@ def test_handler_actors_and_long_names_are_refused(cluster):
     finally:
         handler.stop()
     with pytest.raises(InvalidRequest, match="shorter name"):
-        cluster.on("x" * 255, each="cluster")(lambda data: None)
+        cluster.on("x", each="cluster", name="x" * 255)(lambda data: None)

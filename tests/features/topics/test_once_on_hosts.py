@@ -26,7 +26,7 @@ def work(config, directory, forks):
     cluster_wide.TTL = 3.0
     calls, cluster = os.open(Path(directory, "calls"), os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600), Cluster(**config)
 
-    @cluster.on("orders", each="cluster")
+    @cluster.on("orders", each="cluster", name="book on orders")
     def book(number: int) -> None:
         hold = Path(directory, f"hold-{number}")
         first = hold.exists() and not hold.read_text() and hold.write_text(str(os.getpid()))

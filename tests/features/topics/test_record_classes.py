@@ -54,7 +54,7 @@ class Watcher:
             def on_receive(self, message: Note | Memo | int) -> None:
                 classes.append(type(message).__name__)
 
-        @cluster.on("t")
+        @cluster.on("t", each="node", name="note_headers on t")
         def note_headers(data: bytes, record: Record) -> None:
             self.headers.append(record.headers)
 
@@ -131,8 +131,8 @@ def test_a_renamed_field_stops_a_record_with_a_class_and_the_values_of_maps_and_
     cluster = Cluster(data_dir=directory, **SETTINGS)
     seen = list[object]()
     mended = list[object]()
-    cluster.on("t", name="renamed", type=Remark)(lambda data: seen.append(data))  # noqa: PLW0108
-    cluster.on("t", name="mended", type=MendedRemark)(lambda data: mended.append(data))  # noqa: PLW0108
+    cluster.on("t", each="node", name="renamed", type=Remark)(lambda data: seen.append(data))  # noqa: PLW0108
+    cluster.on("t", each="node", name="mended", type=MendedRemark)(lambda data: mended.append(data))  # noqa: PLW0108
     with cluster:
         cluster.publish("t", Note("with a class"))
         cluster.publish("t", {"text": "without one"})

@@ -68,7 +68,7 @@ def test_the_type_of_the_parameter_decodes_the_record(nodes: LocalCluster) -> No
             got.append(value)
 
         function.__annotations__["value"] = kind
-        nodes["n1"].on("typed", name=str(kind))(function)
+        nodes["n1"].on("typed", each="node", name=str(kind))(function)
 
     for kind in (Order, Parcel, Invoice, dict, dict[str, int], bytes):
         receive(kind)
@@ -81,7 +81,7 @@ def test_the_type_of_the_parameter_decodes_the_record(nodes: LocalCluster) -> No
 def test_bytes_are_published_as_they_are_and_everything_else_as_json(nodes: LocalCluster) -> None:
     got: list[bytes] = []
 
-    @nodes["n1"].on("raw")
+    @nodes["n1"].on("raw", each="node", name="receive on raw")
     def receive(data) -> None:  # type: ignore[no-untyped-def]
         got.append(data)
 
@@ -97,7 +97,7 @@ def test_bytes_are_published_as_they_are_and_everything_else_as_json(nodes: Loca
 def test_a_function_may_ask_for_the_record(nodes: LocalCluster) -> None:
     got: list[tuple[str, int, int]] = []
 
-    @nodes["n1"].on("places.*")
+    @nodes["n1"].on("places.*", each="node", name="receive on places.*")
     def receive(number: int, record: Record) -> None:
         got.append((record.topic, record.seq, number))
 
@@ -126,7 +126,7 @@ def test_parameters_may_have_any_order_and_kind(nodes: LocalCluster) -> None:
         got["content"] = (record.number,)
 
     for function in (by_name, after_a_default, first, another_name, content):
-        nodes["n1"].on("parameters")(function)
+        nodes["n1"].on("parameters", each="node", name=function.__name__)(function)
     nodes.publish("parameters", Order(7))
     eventually(lambda: len(got) == 5)
     assert got == {"by name": (7, 1), "after a default": (7, 3, 1), "first": (7, 1), "another name": (7, 1), "content": (7,)}
@@ -143,7 +143,7 @@ def test_a_type_may_be_defined_beside_the_function(when: str) -> None:
         if when == "after it":
             cluster.start()
 
-        @cluster.on("local")
+        @cluster.on("local", each="node", name="receive on local")
         def receive(value: Local) -> None:
             got.append(value)
 
@@ -164,7 +164,7 @@ def test_the_fields_of_a_type_may_be_defined_after_the_function() -> None:
         got.append((delivery.address.city, record.seq))
 
     address = globals().pop("Address")
-    cluster.on("t")(receive)
+    cluster.on("t", each="node", name="receive on t")(receive)
     globals()["Address"] = address
     with in_memory(cluster), cluster:
         cluster.publish("t", {"address": {"city": "Ulm"}})
@@ -180,10 +180,10 @@ def test_an_undefined_type_stops_only_its_own_function(caplog: pytest.LogCapture
     cluster = Cluster(node_id="n1")
     got: list[int] = []
 
-    @cluster.on("t")
+    @cluster.on("t", each="node", name="receive on t")
     def receive(value: Missing) -> None: ...  # type: ignore[name-defined]  # noqa: F821
 
-    @cluster.on("t")
+    @cluster.on("t", each="node", name="healthy on t")
     def healthy(value: int) -> None:
         got.append(value)
 
@@ -198,7 +198,7 @@ def test_an_undefined_type_stops_only_its_own_function(caplog: pytest.LogCapture
 def test_an_undecodable_record_is_one_dead_letter_at_once_and_the_next_is_handled(nodes: LocalCluster) -> None:
     got: list[tuple[int, str]] = []
 
-    @nodes.on("undecodable")
+    @nodes.on("undecodable", each="node", name="receive on undecodable")
     def receive(order: Order, record: Record) -> None:
         got.append((order.number, record.topic))
 
@@ -235,13 +235,13 @@ def test_a_dead_letter_is_sent_again_only_to_the_function_that_failed(settings: 
     def start(fixed: bool) -> Cluster:
         cluster = Cluster(**settings)
 
-        @cluster.on("orders", start="oldest")
+        @cluster.on("orders", each="node", name="book on orders", start="oldest")
         def book(order: Order) -> None:
             if not fixed:
                 raise RejectRecord("this version can't book it")
             got.append(("book", order.number))
 
-        @cluster.on("orders", start="oldest")
+        @cluster.on("orders", each="node", name="count on orders", start="oldest")
         def count(order: Order) -> None:
             got.append(("count", order.number))
 
@@ -288,7 +288,7 @@ def test_a_dead_letter_of_the_main_handler_is_not_sent_to_functions_again() -> N
 
     with LocalCluster(nodes=1, handler=Main) as cluster:
 
-        @cluster.on("orders")
+        @cluster.on("orders", each="node", name="book on orders")
         def book(data: bytes) -> None:
             got.append("book")
 
@@ -303,11 +303,11 @@ def test_a_dead_letter_of_the_main_handler_is_not_sent_to_functions_again() -> N
 def test_functions_can_get_dead_letters(nodes: LocalCluster) -> None:
     letters: list[DeadLetter] = []
 
-    @nodes["n1"].on("dead-letters")
+    @nodes["n1"].on("dead-letters", each="node", name="alert on dead-letters")
     def alert(letter: DeadLetter) -> None:
         letters.append(letter)
 
-    @nodes["n1"].on("alarming")
+    @nodes["n1"].on("alarming", each="node", name="refuse on alarming")
     def refuse(data: bytes) -> None:
         raise RejectRecord("no")
 
@@ -319,11 +319,11 @@ def test_a_function_for_dead_letters_may_ask_for_the_record() -> None:
     got: list[tuple[DeadLetter, Record]] = []
     with LocalCluster(nodes=1) as cluster:
 
-        @cluster.on("dead-letters")
+        @cluster.on("dead-letters", each="node", name="alert on dead-letters")
         def alert(letter: DeadLetter, record: Record) -> None:
             got.append((letter, record))
 
-        @cluster.on("orders")
+        @cluster.on("orders", each="node", name="refuse on orders")
         def refuse(data: bytes) -> None:
             raise RejectRecord("no")
 
@@ -335,7 +335,7 @@ def test_a_function_for_dead_letters_may_ask_for_the_record() -> None:
 def test_a_function_for_some_topics_does_not_slow_down_others(nodes: LocalCluster) -> None:
     free = threading.Event()
 
-    @nodes.on("slow.*")
+    @nodes.on("slow.*", each="node", name="receive on slow.*")
     def receive(data: bytes) -> None:
         free.wait()
 
@@ -351,7 +351,7 @@ def test_a_function_for_some_topics_slows_no_others_after_a_restart(tmp_path: Pa
     free = threading.Event()
     with LocalCluster(nodes=1, directory=tmp_path) as cluster:
 
-        @cluster.on("slow.*")
+        @cluster.on("slow.*", each="node", name="receive on slow.*")
         def receive(number: int) -> None:
             if number == 2:
                 free.wait()
@@ -376,7 +376,7 @@ def test_many_slow_functions_delay_the_stop_of_a_node_no_longer_than_one() -> No
 
     with LocalCluster(nodes=1) as cluster:
         for number in range(8):
-            cluster.on("t", name=f"slow {number}")(receive)
+            cluster.on("t", each="node", name=f"slow {number}")(receive)
         cluster.publish("t", b"x")
         eventually(lambda: len(began) == 8)
         start = time.monotonic()
@@ -408,7 +408,7 @@ def test_a_handler_with_records_of_many_topics_stops_after_the_present_one() -> 
 def test_a_function_keeps_no_records_of_other_topics() -> None:
     with LocalCluster(nodes=1, retain_records=10) as cluster:
 
-        @cluster.on("orders")
+        @cluster.on("orders", each="node", name="book on orders")
         def book(data: bytes) -> None: ...
 
         for _ in range(20):
@@ -420,7 +420,7 @@ def test_a_function_may_change_its_topics_and_keep_its_name(nodes: LocalCluster)
     got: list[tuple[str, int]] = []
 
     def register(topics: str) -> None:
-        @nodes["n1"].on(topics, name="billing")
+        @nodes["n1"].on(topics, each="node", name="billing")
         def book(number: int, record: Record) -> None:
             got.append((record.topic, number))
 
@@ -438,7 +438,7 @@ def test_a_function_gets_the_first_record_although_its_host_was_down(tmp_path: P
     with LocalCluster(directory=tmp_path) as cluster:
         got: list[int] = []
 
-        @cluster.on("orders.*")
+        @cluster.on("orders.*", each="node", name="book on orders.*")
         def book(number: int) -> None:
             if number:
                 got.append(number)
@@ -453,7 +453,7 @@ def test_a_function_gets_the_first_record_although_its_host_was_down(tmp_path: P
 
 def test_the_status_shows_how_far_the_functions_are(settings: dict[str, Any]) -> None:
     cluster, free = Cluster(**settings), threading.Event()
-    cluster.on("orders")(lambda data: data == b"1" or free.wait(60))
+    cluster.on("orders", each="node", name="listener on orders")(lambda data: data == b"1" or free.wait(60))
 
     def delivered() -> int:
         return next(topic.delivered for topic in cluster.status().topics if topic.topic == "orders")
@@ -496,7 +496,7 @@ def test_a_function_continues_where_it_stopped(settings: dict[str, Any]) -> None
     def start() -> Cluster:
         cluster = Cluster(**settings)
 
-        @cluster.on("orders")
+        @cluster.on("orders", each="node", name="book on orders")
         def book(number: int) -> None:
             got.append(number)
 
@@ -516,7 +516,7 @@ def test_async_functions_run_on_the_event_loop_of_the_application(settings: dict
     async def main() -> None:
         cluster, got = AsyncCluster(**settings), asyncio.Queue[Any]()
 
-        @cluster.on("orders")
+        @cluster.on("orders", each="node", name="book on orders")
         async def book(number: int) -> None:
             await got.put((number, asyncio.get_running_loop()))
 
@@ -539,7 +539,7 @@ def test_a_function_can_use_an_async_cluster_for_records_that_waited_for_the_sta
         async with AsyncCluster(**settings) as earlier:
             await earlier.publish("orders", 5)
 
-        @cluster.on("orders", start="oldest")
+        @cluster.on("orders", each="node", name="book on orders", start="oldest")
         async def book(number: int, record: Record) -> None:
             await cluster.status(local=True)
             await attempts.put(record.attempt)
@@ -560,7 +560,7 @@ def test_a_function_can_use_a_cluster_while_it_starts_for_the_second_time(settin
         attempts.append(record.attempt)
 
     for number in range(20):  # the first ones get the record while the start registers the others
-        cluster.on("orders", start="oldest", name=f"book {number}")(book)
+        cluster.on("orders", each="node", start="oldest", name=f"book {number}")(book)
     with cluster:
         eventually(lambda: len(attempts) == 20)
     assert set(attempts) == {1}
@@ -584,13 +584,13 @@ def test_a_function_never_blocks_the_event_loop_when_it_is_registered_late(tmp_p
 
         starting = asyncio.create_task(cluster.start())
         await asyncio.sleep(0)
-        cluster.on("orders", name="while it starts")(receive)
+        cluster.on("orders", each="node", name="while it starts")(receive)
         await starting
         node = eventually(lambda: node_of(tmp_path / "n1"))
         pause_process(node)
         try:
             began = time.monotonic()
-            cluster.on("orders", name="later")(receive)
+            cluster.on("orders", each="node", name="later")(receive)
             assert time.monotonic() - began < 1
         finally:
             os.kill(node, signal.SIGCONT)
@@ -605,7 +605,7 @@ def test_a_function_never_blocks_the_event_loop_when_it_is_registered_late(tmp_p
 def test_async_functions_run_after_the_application_has_ended_its_event_loop(closed: bool) -> None:
     cluster, got = Cluster(node_id="n1"), list[bytes]()
 
-    @cluster.on("t")
+    @cluster.on("t", each="node", name="receive on t")
     async def receive(data: bytes) -> None:
         got.append(data)
 
@@ -629,7 +629,7 @@ def test_a_record_is_handled_again_if_the_event_loop_ends_during_the_call(closed
     caplog.clear()
     cluster, loops = Cluster(node_id="n1", repl_retry=0.05), list[asyncio.AbstractEventLoop]()
 
-    @cluster.on("t")
+    @cluster.on("t", each="node", name="receive on t")
     async def receive(data: bytes) -> None:
         loops.append(asyncio.get_running_loop())
         if len(loops) == 1:
@@ -655,7 +655,7 @@ def test_a_record_is_handled_again_if_the_event_loop_ends_during_the_call(closed
 def test_async_functions_also_run_without_an_event_loop(nodes: LocalCluster) -> None:
     got: list[int] = []
 
-    @nodes["n1"].on("async")
+    @nodes["n1"].on("async", each="node", name="receive on async")
     async def receive(number: int) -> None:
         await asyncio.sleep(0)
         got.append(number)
@@ -669,12 +669,12 @@ def test_a_warning_says_that_a_method_replaces_that_of_another_object(caplog: py
         def book(self, data: bytes) -> None: ...
 
     cluster, shop = Cluster(node_id="n1"), Shop()
-    cluster.on("orders")(shop.book)
-    cluster.on("orders")(shop.book)
+    cluster.on("orders", each="node", name="book on orders")(shop.book)
+    cluster.on("orders", each="node", name="book on orders")(shop.book)
     assert not caplog.messages
-    cluster.on("orders", name="second shop")(Shop().book)
+    cluster.on("orders", each="node", name="second shop")(Shop().book)
     assert not caplog.messages
-    cluster.on("orders")(Shop().book)
+    cluster.on("orders", each="node", name="book on orders")(Shop().book)
     (message,) = caplog.messages
     assert "Shop.book replaces an earlier function with the same name" in message
 
@@ -686,11 +686,30 @@ def test_a_warning_names_two_functions_that_share_a_name_on_a_host(tmp_path: Pat
     settings = {"node_id": "n1", "bootstrap": True, "data_dir": tmp_path, "raft_addr": ANY, "mem_bind": ANY, "mgmt_addr": ANY, **PATIENT}
     with Cluster(**settings) as first, Cluster(**settings) as second:  # the node takes them for two processes
         for cluster, function in ((first, book), (second, ship)):
-            cluster.on("orders", name="same")(book)
-            cluster.on("orders", name="shared")(function)
+            cluster.on("orders", each="node", name="same")(book)
+            cluster.on("orders", each="node", name="shared")(function)
         eventually(lambda: "have the name 'shared'" in caplog.text)
     assert "book(data) and" in caplog.text and "ship(data), in different processes" in caplog.text
     assert "have the name 'same'" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("options", "missing", "kept"),
+    [
+        ({}, "needs `each`", "each='node', name='book on orders.*'"),
+        ({"name": "billing"}, "needs `each`", "each='node', name='billing'"),
+        ({"each": "node"}, "needs a `name`", "each='node', name='book on orders.*'"),
+        ({"each": "cluster", "name": ""}, "needs a `name`", "each='cluster', name='book on orders.*'"),
+    ],
+)
+def test_a_function_says_where_it_runs_and_names_its_position(options: dict[str, Any], missing: str, kept: str) -> None:
+    def book(data: bytes) -> None: ...
+
+    cluster = Cluster(node_id="n1")
+    with pytest.raises(InvalidRequest, match=missing) as refusal:
+        cluster.on("orders.*", **options)(book)
+    assert f"@cluster.on('orders.*', {kept})" in str(refusal.value)
+    assert cluster.on("orders.*", each="process")(book) is book
 
 
 def test_wrong_functions_are_refused() -> None:
@@ -698,18 +717,18 @@ def test_wrong_functions_are_refused() -> None:
     with pytest.raises(InvalidRequest, match="each='thread'"):
         cluster.on("t", each="thread")(print)  # type: ignore[arg-type]
     with pytest.raises(InvalidRequest, match="parameter 'other'"):
-        cluster.on("t")(lambda data, other: None)
+        cluster.on("t", each="node", name="listener on t")(lambda data, other: None)
     with pytest.raises(InvalidRequest, match="must not be a generator"):
 
-        @cluster.on("t")
+        @cluster.on("t", each="node", name="produce on t")
         def produce(data: bytes) -> Iterator[None]:
             yield
 
-    @cluster.on("t")
+    @cluster.on("t", each="node", name="receive on t")
     def receive(data: bytes) -> None: ...
 
     def another() -> None:
-        @cluster.on("t")
+        @cluster.on("t", each="node", name="receive on t")
         def receive(data: bytes) -> None: ...
 
     with pytest.raises(InvalidRequest, match="pass name="):
@@ -719,7 +738,7 @@ def test_wrong_functions_are_refused() -> None:
 def test_a_service_is_tested_with_its_own_cluster_object() -> None:
     cluster, got = Cluster(Config(node_id="n1", data_dir="/nowhere", seeds_csv="10.1.2.3:7946")), []
 
-    @cluster.on("orders")
+    @cluster.on("orders", each="node", name="book on orders")
     def book(order: Order) -> None:
         got.append(order)
 
@@ -739,7 +758,7 @@ def test_a_new_function_gets_no_old_records_while_its_host_catches_up(tmp_path: 
             cluster.publish_many("news", list(range(1000)))
         got: list[int] = []
 
-        @cluster.on("news", each=each)
+        @cluster.on("news", each=each, name="read on news")
         def read(number: int) -> None:
             got.append(number)
 
@@ -777,7 +796,7 @@ def test_a_function_for_each_process_gets_no_skipped_records_after_its_node_has_
 
 def test_a_decorator_without_parentheses_is_refused() -> None:
     cluster: Any = Cluster(node_id="n1")
-    with pytest.raises(TypeError, match=r'use @cluster\.on\("topic"\)'):
+    with pytest.raises(TypeError, match=r'use @cluster\.on\("topic", each=…, name=…\)'):
         cluster.on(print)
     with pytest.raises(TypeError, match=r'use @cluster\.job\(every="1h"\), or @cluster\.job\(\)'):
         cluster.job(print)
@@ -790,7 +809,7 @@ from coterie import Cluster
 cluster = Cluster(**eval(sys.argv[1]))
 begun = threading.Event()
 
-@cluster.on("orders")
+@cluster.on("orders", each="node", name="book on orders")
 def book(number: int):
     begun.set()
     for _ in range(30):

@@ -29,7 +29,7 @@ is_broken = True
 with Cluster(Config(**SETTINGS)) as cluster:
     cluster.register(Till, name="till", topics="sales")
 
-    @cluster.on("sales", name="receipts")
+    @cluster.on("sales", each="node", name="receipts")
     def print_receipt(cents: int) -> None:
         raise RejectRecord("a bad deploy")
 
@@ -105,7 +105,7 @@ def test_a_functions_letter_may_have_the_number_of_a_requeued_letter_on_an_earli
     is_broken, refunded = True, queue.Queue()
     with Cluster(Config(**settings, dead_letter_topic="failures")) as cluster:
 
-        @cluster.on(topic, name="refunds")
+        @cluster.on(topic, each="node", name="refunds")
         def refund(cents: int) -> None:
             if is_broken:
                 raise RejectRecord("a bad deploy")

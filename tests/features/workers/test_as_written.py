@@ -51,7 +51,7 @@ def retention(cluster, topic):
 def check_names(cluster):
     got, once = queue.SimpleQueue(), uuid.uuid4()
 
-    @cluster.on(Name.AUDIT)
+    @cluster.on(Name.AUDIT, each="node", name=Name.AUDIT)
     def note(record: Record):
         got.put((record.topic, record.headers))
 
@@ -156,7 +156,7 @@ def test_a_decorator_supplies_an_argument_to_tasks_jobs_and_topic_functions(clus
     def supplied_task(number: int, db: Session = None):  # noqa: F821
         return [number, db]
 
-    @cluster.on("supplied")
+    @cluster.on("supplied", each="node", name="supplied_function on supplied")
     @supplying
     def supplied_function(db: Session, number: int, log: Logger | None = None):  # noqa: F821
         got.put((db, number))
@@ -186,7 +186,7 @@ def test_a_function_that_cannot_be_called_so_is_refused():
         return region
 
     cluster = Cluster(node_id="n1")
-    for decorator in (cluster.job(every="1h"), cluster.on("t")):
+    for decorator in (cluster.job(every="1h"), cluster.on("t", each="process")):
         for function, text in (
             (Service.tick, "method without an object"),
             (Service(), "generator"),
@@ -209,8 +209,8 @@ def test_a_wrapped_generator_does_not_count_as_a_success(cluster):
 
 def test_a_topic_function_keeps_its_options(cluster):
     got = queue.SimpleQueue()
-    cluster.on("options", name="a")(functools.partial(lambda region, data: got.put((region, data)), region="eu"))
-    cluster.on("options", name="b")(lambda dry_run=False: got.put(("dry_run", dry_run)))
+    cluster.on("options", each="node", name="a")(functools.partial(lambda region, data: got.put((region, data)), region="eu"))
+    cluster.on("options", each="node", name="b")(lambda dry_run=False: got.put(("dry_run", dry_run)))
     cluster.publish("options", b"x")
     assert {got.get(timeout=WAIT), got.get(timeout=WAIT)} == {("eu", b"x"), ("dry_run", False)}
 
@@ -219,7 +219,7 @@ def test_a_topic_function_keeps_its_options(cluster):
 def test_a_topic_function_reads_json_that_windows_has_saved(cluster, encoding):
     got = queue.SimpleQueue()
 
-    @cluster.on(encoding)
+    @cluster.on(encoding, each="node", name=f"note on {encoding}")
     def note(order: dict):
         got.put(order)
 
@@ -254,7 +254,7 @@ def test_a_function_that_replaces_another_gets_a_warning(caplog):
     cluster = Cluster(node_id="n1")
     cluster.job(every="1h")(lambda: 1)
     cluster.job(every="2h")(lambda: 2)
-    cluster.on("a", name="log")(cluster.on("b", name="log")(lambda data: None))
+    cluster.on("a", each="node", name="log")(cluster.on("b", each="node", name="log")(lambda data: None))
     logs.backlog.drain(WAIT)
     assert sum("replaces an earlier function" in text for text in caplog.messages) == 2
 

@@ -34,7 +34,7 @@ def mail() -> None:
     child.join()
     cluster.publish("mails", child.exitcode)
 
-@cluster.on("mails")
+@cluster.on("mails", each="node", name="sent on mails")
 def sent(code: int) -> None:
     print("child ended with", code)
 

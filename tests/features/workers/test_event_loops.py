@@ -52,7 +52,7 @@ def run_until_repeated(kind, passes, afterwards):
     async def work(data: bytes) -> None:
         loops.append("first" if isinstance(asyncio.get_running_loop(), Loop) else "another")
 
-    registered = cluster.task(retries=0)(work) if kind == "task" else cluster.on("t")(work)
+    registered = cluster.task(retries=0)(work) if kind == "task" else cluster.on("t", each="node", name="work on t")(work)
 
     def main():
         cluster.start()

@@ -50,7 +50,7 @@ def always(run):
     run.stopping.wait()
 
 
-@cluster.on("orders", start="oldest")
+@cluster.on("orders", each="node", name="order on orders", start="oldest")
 def order(label: str):
     note(label)
 

@@ -503,11 +503,11 @@ def test_restored_functions_continue_where_they_were(tmp_path: Path, clusterctl:
                 raise ValueError("broken")
             got[name].append(data)
 
-        @cluster.on("orders", start="oldest")
+        @cluster.on("orders", each="node", name="bill on orders", start="oldest")
         def bill(data: bytes) -> None:
             receive("bill", data)
 
-        @cluster.on("orders")
+        @cluster.on("orders", each="node", name="mail on orders")
         def mail(data: bytes) -> None:
             receive("mail", data)
 

@@ -328,7 +328,7 @@ def test_a_topic_function_gets_its_record_beside_what_a_decorator_supplies():
         "untyped": session_by_name(lambda body, db: got.append((db, body))),
         "nothing": session_first(lambda db: got.append((db,))),
     }.items():
-        own.on("orders", name=name)(function)
+        own.on("orders", each="node", name=name)(function)
         own._functions.receivers.topics[name].handle_sync("orders", b'{"number":1}', mock.Mock(headers={}))
     assert got == [("session", Order(1)), ("session", Order(1)), ("session", b'{"number":1}'), ("session",)]
     own.stop()
@@ -337,7 +337,7 @@ def test_a_topic_function_gets_its_record_beside_what_a_decorator_supplies():
 def test_a_topic_function_may_import_its_types_for_type_checkers_only():
     own, got = Cluster(node_id="n1"), []
 
-    @own.on("prices", name="note")
+    @own.on("prices", each="node", name="note")
     def note(about: Delivery, price: Money, log: Missing | None = None):
         got.append((about.topic, repr(price)))
 
@@ -372,7 +372,7 @@ def test_lazy_annotations():
     source = """
 @cluster.job(every="1h")
 def report(context: Run | None = None): ...
-@cluster.on("parcels")
+@cluster.on("parcels", each="node", name="receive on parcels")
 def receive(parcel: Parcel, record: Record): ...
 @cluster.task
 def ship[T](parcels: list[Parcel], tag: T, log: Logger = None) -> Parcel: ...
