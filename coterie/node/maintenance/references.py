@@ -35,10 +35,11 @@ from coterie.state.durable.replies import ActorRecord
 from coterie.state.durable.table import NAMED_STATES
 from coterie.state.durable.timers import Due, due_key, timer_key
 from coterie.state.map_tables import MAP_ROWS
+from coterie.state.remembered_ids import ENDS, IDS
 from coterie.state.stores import entries
 from coterie.state.stores.entries import ttl_class
 from coterie.state.table_kinds import KINDS, Kind, Scope, kind_at, prefix_of, table_name
-from coterie.state.tables import number_key, pack, text_key, unpack
+from coterie.state.tables import number_key, pack, text_key, time_key, unpack
 from coterie.state.tasks import arguments, lines, records
 from coterie.state.tasks.commands import TaskRecord
 
@@ -181,6 +182,7 @@ class References:
             return
         if kind.scope is Scope.ACTOR:
             yield NAMED_STATES.letter + kind.actor_in(key), None
+        yield from _targets_of_ids(kind, key, row)
         yield from _targets_of_mail(kind, row)
         yield from _targets_of_keys(kind, key, row)
         yield from _targets_of_journals(kind, key, row)
@@ -249,6 +251,15 @@ class References:
                 self._report.damage("count", f"{name} has {totals[OPEN_LETTERS]} rows, but {self._open_fates} letters are open")
             if any(self._letter_bytes.values()):
                 self._report.damage("count", f"the letters in {name} have another size than their actor has counted")
+
+
+def _targets_of_ids(kind: Kind[Any], key: bytes, row: Any) -> Targets:
+    """Yield the other row of a remembered id."""
+    name = prefix_of(key).removeprefix(kind.letter)
+    if kind is IDS:
+        yield ENDS.letter + name + time_key(row.until) + key[kind.prefix_bytes :], None
+    elif kind is ENDS:
+        yield IDS.letter + name + row[1], None
 
 
 def _targets_of_mail(kind: Kind[Any], row: Any) -> Targets:

@@ -16,6 +16,7 @@ from coterie.proto.formats import FORMAT_12
 from coterie.state.durable.grants import Clock
 from coterie.state.durable.mailbox import PAGE_BYTES
 from coterie.state.durable.messages import ID_TIME, Output, size_of
+from coterie.state.remembered_ids import MESSAGES, RememberedIds
 from coterie.state.table_kinds import REBUILT, Kind, Scope
 from coterie.state.tables import Table, Tables, number_key, pack, text_key
 
@@ -83,6 +84,7 @@ class Receipts:
         self.expiring = tables.open(EXPIRING)
         self.replies = tables.open(REPLIES)
         self.plain = tables.open(PLAIN)
+        self.remembered = RememberedIds(tables, MESSAGES)
         self.counters = Counters()
         # This is true if `expire` may have left expired tickets. It is only a hint for the leader, and no rule reads it.
         self.is_behind = False

@@ -8,6 +8,7 @@ from coterie.actors.buffer.storage import Row
 from coterie.node.maintenance.salvage.losses import Loss, Unsalvageable
 from coterie.node.maintenance.salvage.part import Part, Remains
 from coterie.state.commands import Command
+from coterie.state.remembered_ids import ENDS, IDS, MESSAGES, TASKS, RememberedIds
 from coterie.state.state import SharedState
 from coterie.state.table_kinds import Copied, kind_at, table_name
 from coterie.state.tables import text_key
@@ -47,6 +48,19 @@ class Copies(Part):
                 actor = actors.get(kind.actor_in(prefix), "")
                 self._losses.append(Loss(kind.salvage.title, actor, "", f"rows are lost: {count - len(table)}"))
         yield from self._index_histories()
+        yield from self._mend_ids()
+
+    def _mend_ids(self) -> Iterator[None]:
+        """Keep each remembered id of which one row is intact, so that no repeat runs."""
+        for name in (MESSAGES, TASKS):
+            ids = RememberedIds(self._state.tables, name)
+            for key, body in self._old.rows(IDS.letter + name):
+                ids.mend(key, IDS.decode(body).until)
+                yield
+            for _, body in self._old.rows(ENDS.letter + name):
+                until, key = ENDS.decode(body)
+                ids.mend(key, until)
+                yield
 
     def _index_histories(self) -> Iterator[None]:
         """Index the intact records anew, so that an erasure finds them all."""
