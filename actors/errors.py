@@ -235,6 +235,14 @@ class TooManyWaits(HandlerFailed):
     """
 
 
+class IdConflict(HandlerFailed):
+    """The id of a message, a task or a publish already stands for another call.
+
+    This call had no effect, and the first one stays. Give each call its own id.
+    Uncaught, the error ends a message, fails a task, and makes a record a dead letter, all without a retry.
+    """
+
+
 class PathChanged(CoterieError):
     """An attempt at a strict message has not asked for what earlier attempts began.
 
@@ -382,7 +390,7 @@ def loggable(error: BaseException) -> str:
 def meaning(error: BaseException) -> BaseException:
     """Return a signal such as `Retry` that a task group has wrapped, or else `error`."""
     if isinstance(error, BaseExceptionGroup):
-        for kind in (Retry, RejectRecord, RunLost, Deadlock):
+        for kind in (Retry, RejectRecord, RunLost, Deadlock, IdConflict):
             found, others = error.split(kind)
             if found is not None and others is None:
                 first: BaseException = found

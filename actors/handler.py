@@ -40,6 +40,7 @@ from coterie.actors.orm.databases import FreshConnections
 from coterie.actors.pending_publishes import Outcome, TellCollector
 from coterie.actors.runtime import Actor
 from coterie.actors.runtime.registry import InternalEntry
+from coterie.actors.sender import Attempt
 from coterie.actors.state_file import StateFile
 from coterie.actors.tracing import TRACING, attributes_of, context_of
 from coterie.proto import record_batch
@@ -85,6 +86,19 @@ class Record:
     headers: dict[str, str] | None = None
     # This is true if the record carries the name of its value's class.
     _has_class: bool = attrs.field(default=False, init=False, eq=False, repr=False)
+
+
+@attrs.define(slots=True)
+class _Place:
+    """The record at which a handler is."""
+
+    handler: str = ""
+    topic: str = ""
+    first_seq: int = 0  # The batch begins with this record.
+    done: int = 0  # The handler has finished this many records of the batch.
+
+    def describe(self) -> str:
+        return f"record {self.first_seq + self.done} of {self.topic} in {self.handler}"
 
 
 class HandlerActor(Actor[Any]):
@@ -142,6 +156,9 @@ class HandlerActor(Actor[Any]):
         self.__applied: dict[str, int] = {}
         self.__finishes = False
         self.__told = TellCollector()
+        self.__place = _Place()
+        # One attempt covers a whole batch, since a record that fails ends its batch.
+        self.__attempt = Attempt(self.__place.describe)
         # This maps (node, topic) to the (first seq, result) of a batch that has run, but whose tells were not confirmed in time.
         self.__withheld: dict[tuple[str, str], tuple[int, Delivered]] = {}
         self.__dispatched = False  # This is true once the current message has reached our `on_receive`.
@@ -328,7 +345,7 @@ class HandlerActor(Actor[Any]):
                 # A node that has restarted may offer fewer records.
                 self.__withheld[place] = first + offered, Delivered(result.count - offered, result.error)
                 return Delivered(offered)
-        with self.__told:
+        with self.__told, self.__attempt:
             self.__withheld[place] = message.first_seq, self.__handle_batches(message)
         return self.__withheld.pop(place)[1] if self.__confirm() else Delivered(0)
 
@@ -350,10 +367,13 @@ class HandlerActor(Actor[Any]):
                 waiting: Any = self.actor_inbox  # The inbox holds the records of other topics.
                 self.__returned_at_once = waiting.qsize()
             return Delivered(0)
+        place = self.__place
+        place.handler, place.topic, place.first_seq = self.handler_name, topic, message.first_seq
         try:
             for batch in message.batches():
                 before = done
                 for record in batch.records:
+                    place.done = done
                     if plain and record.__class__ is bytes:
                         handle(topic, record)
                     elif record.__class__ is not bytes and not record[0] and is_placeholder(record):

@@ -24,6 +24,7 @@ import pykka
 from pykka._envelope import Envelope
 from pykka.messages import ProxyGetAttr
 
+from coterie.actors import sender
 from coterie.actors.errors import AccessDenied, CoterieError, Indeterminate, InvalidRequest, PayloadTooLarge, VersionMismatch
 from coterie.actors.host_process import forks
 from coterie.actors.host_process.contexts import restore
@@ -217,6 +218,7 @@ def delegated_to(actor: pykka.ActorRef[Any]) -> Iterator[None]:
             question = ProxyGetAttr(("actor_urn",))  # pykka answers this question without running the application's code.
             answer = LightFuture[str]()
             answer.on_done(partial(current.set, told))  # The callback runs in the actor's thread.
+            answer.on_done(partial(sender.current.set, sender.current.get()))
             if isinstance(actor, Ref):
                 actor.ask_for(question, answer)
             else:

@@ -35,7 +35,7 @@ _NAMES = {
     "coterie.actors.config": "Config",
     "coterie.actors.errors": (
         "AccessDenied AlreadyApplied AlreadyMember BindFailed CallCancelled ConfigError CoterieError DeadlineExceeded Deadlock DiskFull "
-        "GaveUp HandlerFailed PathChanged RowsReset StateFull TooManyWaits "
+        "GaveUp HandlerFailed IdConflict PathChanged RowsReset StateFull TooManyWaits "
         "Indeterminate InvalidRequest LockLost LockTimeout NoQuorum NotDelivered NotLeader Overloaded PayloadTooLarge RejectRecord "
         "RevisionConflict RunLost BatchFailed HookFailed Retry TaskCancelled TaskFailed TaskTimeout UnknownTask "
         "SessionExpired StorageError UndecodablePayload UnknownMember Unreachable VersionMismatch"

@@ -13,6 +13,7 @@ from coterie.actors.errors import DiskFull as DiskFull
 from coterie.actors.errors import GaveUp as GaveUp
 from coterie.actors.errors import HandlerFailed as HandlerFailed
 from coterie.actors.errors import HookFailed as HookFailed
+from coterie.actors.errors import IdConflict as IdConflict
 from coterie.actors.errors import Indeterminate as Indeterminate
 from coterie.actors.errors import InvalidRequest as InvalidRequest
 from coterie.actors.errors import LockLost as LockLost

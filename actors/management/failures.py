@@ -37,6 +37,7 @@ _STATUS: Final = {
     "AccessDenied": (403, "PERMISSION_DENIED"),
     "SessionExpired": (409, "FAILED_PRECONDITION"),
     "AlreadyApplied": (409, "FAILED_PRECONDITION"),
+    "IdConflict": (409, "ALREADY_EXISTS"),
     "RevisionConflict": (409, "FAILED_PRECONDITION"),
     "PayloadTooLarge": (413, "INVALID_ARGUMENT"),
     "Overloaded": (429, "RESOURCE_EXHAUSTED"),

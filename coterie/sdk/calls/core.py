@@ -59,6 +59,11 @@ class Call(NamedTuple):
     def __str__(self) -> str:
         return self.id if self.task is None else f"the task {self.task.label or self.name} ({self.id})"
 
+    def describe_sender(self) -> str:
+        """Return a text that is the same in each attempt. See `current_sender`."""
+        # The time tells a task from an earlier one with the same id.
+        return f"job {self.id}" if self.task is None else f"task {self.id} {self.task.enqueued}"
+
 
 class Ending(NamedTuple):
     """How an execution has ended, as plain data. See `EndAttempt`."""

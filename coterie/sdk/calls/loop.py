@@ -13,6 +13,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING
 
 from coterie.actors import pending_publishes as told
+from coterie.actors import sender
 from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.orm.databases import FreshConnections, like_a_request
 from coterie.sdk.calls.interruptions import Began
@@ -64,7 +65,7 @@ class EventLoop:
         """Call a topic function or a callback in this thread, and return its result.
 
         The call leaves no context variables and no old database connections behind. Of the caller's variables, it sees only the span,
-        and the collector of its messages. `kind` names the function for Django's query threads.
+        its attempt, and the collector of its messages. `kind` names the function for Django's query threads.
         """
         tracing = _tracing()
         self.wait_until_open()
@@ -73,6 +74,7 @@ class EventLoop:
         if current := tracing.get_current():
             context.run(tracing.attach, current)
         context.run(told.current.set, told.current.get())
+        context.run(sender.current.set, sender.current.get())
         return context.run(self._call, function, args, began, kind)
 
     def _call(self, function: Callable[..., object], args: tuple[object, ...], began: Began, kind: str) -> object:

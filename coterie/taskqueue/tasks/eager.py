@@ -22,6 +22,7 @@ import msgspec
 from msgspec.structs import replace
 
 from coterie.actors.errors import CoterieError, InvalidRequest, RejectRecord, Retry, describe
+from coterie.actors.sender import Attempt
 from coterie.sdk.calls.core import Call
 from coterie.sdk.calls.run import CURRENT, Run
 from coterie.state import checks
@@ -129,7 +130,7 @@ class _Eager:
         values: list[object] = []
         CURRENT.set(run)
         try:
-            with Scope(call, run, self._task.around).entered():
+            with Attempt(call.describe_sender), Scope(call, run, self._task.around).entered():
                 yield values
         except (Exception, SystemExit) as error:  # noqa: BLE001
             # Other exceptions, such as Ctrl+C and `pytest.fail`, are meant for the caller.

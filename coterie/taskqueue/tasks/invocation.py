@@ -20,6 +20,7 @@ from coterie.actors.errors import CoterieError, RejectRecord, Retry, RunLost, Un
 from coterie.actors.host_process import forks
 from coterie.actors.orm.databases import FreshConnections, like_a_request
 from coterie.actors.runtime.durations import seconds
+from coterie.actors.sender import Attempt
 from coterie.actors.tracing import TRACING
 from coterie.sdk.calls import hooks, signals
 from coterie.sdk.calls.core import Call, Ending
@@ -130,7 +131,7 @@ class Invocation:
             loop.wait_until_open()
             if self.is_async:
                 return loop.coroutines().run(self.perform_async(loop), run._began_async)
-            with FreshConnections(last=self.call.kind == "job", shared=True), self._scope.entered():
+            with FreshConnections(last=self.call.kind == "job", shared=True), Attempt(self.call.describe_sender), self._scope.entered():
                 try:
                     value = loop.resolve(self._call(), run._began_async, run.name)  # A plain wrapper may return a coroutine.
                 except BaseException as error:
@@ -156,7 +157,8 @@ class Invocation:
         CURRENT.set(self.run)
         task = loop.coroutines().current_task()
         try:
-            value = await like_a_request(self._await(loop), self.run.name)
+            with Attempt(self.call.describe_sender):
+                value = await like_a_request(self._await(loop), self.run.name)
         except BaseException as error:  # A cancellation is caught too, because the asyncio task ends here anyway.
             if loop.coroutines().current_task() is not task:  # The garbage collector closes the coroutine of a loop that has ended.
                 raise
