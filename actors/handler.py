@@ -19,6 +19,7 @@ import attrs
 import pykka
 from opentelemetry.trace import Span, SpanContext, SpanKind
 
+from coterie.actors.deliberate import is_deliberate, ungrouped
 from coterie.actors.errors import MAX_ERROR_TEXT, HandlerFailed, InvalidRequest, describe
 from coterie.actors.handler_messages import (
     ALL_TOPICS,
@@ -115,6 +116,8 @@ class HandlerActor(Actor[Any]):
             records were removed, it gets a `ReplicationGap`. For the main handler, see `Config.deliver_from`.
         handler_topics: The topics of a named or per-process handler, as a pattern with the wildcards `*`, `?` and `[…]` of a shell. Other
             topics don't wait for this handler.
+        strict: Whether a record that fails keeps its place, and runs again. With False, or with `each="process"`, it becomes a dead letter
+            after `Config.repl_attempts` attempts.
         flush_after_batch: Whether the actor calls the handler's own `flush()` after each batch of messages. None: it does, and warns once.
         on_receive_forwards: Whether the handler's own `on_receive` also gets the node's messages, and passes them to the inherited one.
             A class that overrides `on_receive` must set this. Overriding `on_message` is simpler.
@@ -126,6 +129,7 @@ class HandlerActor(Actor[Any]):
     each: Each = "node"
     start_at: StartAt = "now"
     handler_topics: str = ALL_TOPICS
+    strict: bool = True
     flush_after_batch: bool | None = None
     on_receive_forwards: bool | None = None
 
@@ -387,7 +391,8 @@ class HandlerActor(Actor[Any]):
                         return Delivered(done)
         except BaseException as error:  # noqa: BLE001
             # Application code may raise anything. The sender logs the error and retries.
-            return Delivered(done, error)
+            # A group of errors can't travel to a node in another process, so its first error stands for a deliberate one.
+            return Delivered(done, next(ungrouped(error)) if is_deliberate(error) else error)
         return Delivered(done)
 
     def __handle_record(self, batch: Deliver, at: int, published: record_batch.Record) -> None:
@@ -475,7 +480,7 @@ class ObjectHandler(HandlerActor):
         for name in METHODS:
             if callable(getattr(target, name, None)):
                 setattr(self, name, getattr(target, name))
-        for name in ("handler_name", "each", "start_at", "handler_topics", "handler_function"):
+        for name in ("handler_name", "each", "start_at", "handler_topics", "handler_function", "strict"):
             if hasattr(target, name):
                 setattr(self, name, getattr(target, name))
         if self.each == "process" and not self.handler_name:  # Without this name, all objects would get the name of this wrapper class.

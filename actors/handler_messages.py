@@ -173,6 +173,7 @@ class SetHandler:
 
     ref: Any
     commands: CommandSupport = attrs.field(factory=CommandSupport)
+    keeps_order: bool = False  # This is true if a record on which the handler fails keeps its place.
 
 
 @attrs.define(frozen=True)

@@ -80,7 +80,17 @@ def complete(registration: RegisterHandler) -> RegisterHandler:
             "%s of the handler %r never runs: only the main handler gets such calls, and it has no handler_name", unused, values["name"]
         )
     function = getattr(ref.actor, "handler_function", None)
+    # The proxy for a handler in another process has no attribute `strict`, and that process has set `keeps_order`.
+    is_strict = check_strict(registration.strict) and getattr(ref.actor, "strict", False) is not False
+    values["keeps_order"] = values["each"] != "process" and (is_strict or registration.keeps_order)
     return attrs.evolve(registration, function=function[:MAX_FUNCTION] if isinstance(function, str) else None, **values)
+
+
+def check_strict(strict: object) -> bool:
+    """Return the option `strict`. Raises InvalidRequest."""
+    if not isinstance(strict, bool):
+        raise InvalidRequest(f"strict={strict!r:.80}: give True or False")
+    return strict
 
 
 def _only_for_main(handler: object) -> str:

@@ -314,7 +314,7 @@ HANDLER_FAILS: Final = Kind(
     CLUSTER,
     WARNING,
     "A handler keeps failing on a record.",
-    "Correct the handler, or set `repl_attempts` to skip such records.",
+    "Correct the cause, and run `coterie topics retry`. Or set the record aside with `coterie topics skip`.",
 )
 HANDLER_ENDED: Final = Kind(
     "handler_ended",

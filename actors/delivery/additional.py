@@ -112,6 +112,12 @@ class AdditionalConsumer(Consumer):
         """Whether the handler fails or has ended."""
         return bool(self._failing) or self.handler_died or self.letters.pending
 
+    def flush(self) -> None:
+        super().flush()
+        if self._acks.troubles_changed:
+            self._acks.troubles_changed = False
+            self._sender.troubles_changed |= self.durable
+
     def begin(self, added: AddHandler, known: Mapping[str, int] | None, ends: Mapping[str, int], old: OldRecords | None) -> None:
         """Start to deliver.
 
@@ -162,6 +168,7 @@ class AdditionalConsumer(Consumer):
 
     def _use(self, handler: RegisterHandler, positions: dict[str, int]) -> None:
         self.pattern, self.handler = handler.topics or ALL_TOPICS, handler.ref
+        self.keeps_order = handler.keeps_order
         self._note(positions)
         if self.durable:
             self._sender.others.set(self._acks, self.pattern)

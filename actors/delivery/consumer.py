@@ -1,16 +1,17 @@
 """Delivers the committed records of each topic to one handler, in order.
 
 Each topic has a cursor, and at most one `Deliver` of a topic is at the handler. Therefore a topic whose records fail does not delay the
-others. After `attempts` failures, a record becomes a dead letter. Without a handler the cursor stays, but the node acknowledges the records
-that it stores, so that it does not block publishers. All methods run as part of the `Delivery` actor.
+others. A failing record keeps its place, unless its handler is not strict. Without a handler the cursor stays, but the node acknowledges
+the records that it stores, so that it does not block publishers. All methods run as part of the `Delivery` actor.
 """
 
 from __future__ import annotations
 
 import contextlib
+import random
 import time
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Hashable, Mapping
+from collections.abc import Callable, Hashable, Iterator, Mapping
 from functools import partial
 from itertools import islice
 from typing import Any, Final
@@ -21,12 +22,13 @@ import pykka
 from coterie.actors.buffer.contract import Gap, ReplicationBuffer
 from coterie.actors.buffer.messages import CursorsMoved, HandlerPresent, NewBatch
 from coterie.actors.buffer.writer import HANDLER_PATIENCE
+from coterie.actors.deliberate import is_deliberate
 from coterie.actors.delivery.ack_sender import Acks
 from coterie.actors.delivery.dead_letters import Letters
 from coterie.actors.delivery.settings import DeliverySettings
 from coterie.actors.delivery.topic_queue import TopicQueue
 from coterie.actors.disk.lmdb_format import Damaged
-from coterie.actors.errors import RejectRecord, describe
+from coterie.actors.errors import HandlerFailed, describe
 from coterie.actors.handler_messages import ALL_TOPICS, OF_PROCESS, Deliver, Delivered
 from coterie.actors.management.shown_letters import read_letter
 from coterie.actors.messages import Failing, Publish, ReplicationGap
@@ -34,11 +36,14 @@ from coterie.actors.replication.messages import MOST_TROUBLES, HandlerTrouble
 from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.runtime import Actor, LightFuture, Ref
 from coterie.proto.command import CHANNELS
+from coterie.proto.status_warnings import StatusWarning
 from coterie.transport.bugs import BugLimiter, bug_of
 from coterie.transport.limits import FAILURES_EVERY, MAX_KEYS, Repeats, not_logged
 
 MAX_RECORDS: Final = 1024  # One `Deliver` has at most this many records.
 FAR_BEHIND: Final = 32  # If this many records wait after a batch, one `Deliver` takes several batches.
+MAX_PAUSE: Final = 30.0  # The pauses before a record's retries grow to this many seconds.
+STUCK_AFTER: Final = 3  # After this many failures of a record, publishers no longer wait for it. Fewer would end the back-pressure.
 MAX_IDLE_TOPICS: Final = 1024  # This many idle topics stay in memory. The others are created again at their next publish.
 
 
@@ -68,6 +73,7 @@ class Consumer:
 
     Attributes:
         topics: Topics without an entry are idle: the handler has handled all acknowledged records.
+        keeps_order: Whether a failing record keeps its place. Otherwise it becomes a dead letter after `attempts` failures.
         paused: Whether delivery waits, because the handler's position is not known yet.
         unreported: {topic: cursor}, for the cursors that have moved since the actor last stored them.
         timer: When the actor calls `on_wake` next. Only the actor uses this.
@@ -80,7 +86,7 @@ class Consumer:
         # The name omits the process, so that all processes of a handler share their dead letters.
         self.name, self.pattern = name.partition(OF_PROCESS)[0], ALL_TOPICS
         self.topics: dict[str, TopicQueue] = {}
-        self.paused = self.closed = False
+        self.paused = self.closed = self.keeps_order = False
         self.unreported: dict[str, int] = {}
         self.timer: float | None = None
         self.counters = Counter(delivery_errors=0, redelivered=0, dead_letters=0, dead_letters_skipped=0)
@@ -293,6 +299,8 @@ class Consumer:
                 self._show_position(name, seq)
         self._retries.clear()
         self._failing.clear()
+        for topic in self.topics.values():
+            self._suspect(topic)
         self._acks.troubles_changed = True
         if ref is not None and any(topic.outstanding is not None for topic in self.topics.values()):
             self._give_up_at = self._handler_since + self._settings.retry
@@ -348,7 +356,12 @@ class Consumer:
         hole = topic.hole()
         if hole is not None:
             self._skip_missing(topic, *hole)
-        front = topic.front(MAX_RECORDS)
+        # The last death counts only if the record was alone, which it is from the third one on.
+        if topic.deaths >= STUCK_AFTER and topic.error is not None and self._is_spent(topic):
+            self._set_aside(topic, topic.error)
+            return
+        most = self._most_records(topic)
+        front = topic.front(most)
         if front is None:
             return
         batch, records = front
@@ -362,16 +375,26 @@ class Consumer:
         # A round trip to a busy process takes several milliseconds, so send several batches when far behind.
         # With few records, prefer exact positions, so that a crash repeats fewer records.
         if topic.last - batch.last_seq >= FAR_BEHIND and letters is None and topic.attempt == 1:
-            message.later = topic.after_front(MAX_RECORDS)
+            message.later = topic.after_front(most)
         topic.started = time.monotonic()
         if not topic.errors and topic.since:
             topic.since = topic.started
         topic.outstanding = future = self._send(message)
-        self._when_done(future, partial(self._done, topic.topic), at_once=True)
+        self._when_done(future, partial(self._answered, message), at_once=True)
+
+    def _most_records(self, topic: TopicQueue) -> int:
+        """Return how many records the next `Deliver` may have."""
+        return 1 if topic.cursor < topic.singly_until else MAX_RECORDS
 
     def _send(self, message: Deliver) -> LightFuture:
         answer: LightFuture = self.handler.ask(message, block=False)
         return answer
+
+    def _answered(self, message: Deliver, future: LightFuture) -> None:
+        self._done(message.topic, future)
+        topic = self.topics.get(message.topic)
+        if isinstance(future.error, pykka.ActorDeadError) and topic is not None and topic.cursor == message.first_seq:
+            self._died(topic, sum(len(batch.records) for batch in message.batches()))
 
     def _done(self, name: str, future: LightFuture) -> None:
         topic = self.topics.get(name)
@@ -404,27 +427,71 @@ class Consumer:
         topic.attempt += 1
         topic.errors += 1
         topic.failures += by_handler
+        self._note_error(topic, error)
+        name, seq, text = topic.topic, topic.cursor, describe(error)
+        rejected = by_handler and is_deliberate(error)
+        pause = self._pause(topic.failures)
+        if not rejected and (line := self._bugs.admit(bug_of(error), name)) is not None:
+            self.log.warning(
+                "handler failed on %r seq %d, retrying %s %g s: %s%s",
+                *(name, seq, "in" if self.keeps_order else "every", pause, text, not_logged(line.held)),
+                exc_info=error,
+            )
+        if rejected or (by_handler and self._is_spent(topic)):
+            self._set_aside(topic, error)
+        else:
+            self._retries[name] = time.monotonic() + pause
+
+    def _died(self, topic: TopicQueue, count: int) -> None:
+        """Note that the handler has ended while it had `count` records."""
+        topic.deaths += 1
+        if topic.deaths > 1:  # A single death proves nothing, because each normal stop looks the same.
+            topic.singly_until = max(topic.singly_until, topic.cursor + count)
+        self._suspect(topic)
+
+    def _suspect(self, topic: TopicQueue) -> None:
+        """Treat a record as failing if its handlers keep ending while they have it."""
+        if not topic.deaths or topic.cursor >= topic.singly_until:
+            return
+        topic.failures = max(topic.failures, topic.deaths)
+        self._note_error(topic, HandlerFailed("its process or its actor has ended while it handled this record, or a later one"))
+        # The pause begins when a handler is there, so that the other topics get their turn. Jitter parts the topics that died together.
+        self._retries[topic.topic] = time.monotonic() + self._pause(topic.deaths) * random.uniform(0.5, 1.0)
+
+    def _note_error(self, topic: TopicQueue, error: BaseException) -> None:
         if topic.error is None:
             topic.failing_since = time.monotonic()
         topic.error, topic.raised = error, type(error).__name__
+        topic.is_stuck |= topic.failures >= STUCK_AFTER
+        # The latest failure comes last, so that reports of a limited size reach every topic in turn.
+        self._failing.pop(topic.topic, None)
         self._failing[topic.topic] = topic
         self._acks.troubles_changed = True
-        name, seq, limit, text = topic.topic, topic.cursor, self.letters.limit, describe(error)
-        rejected = by_handler and isinstance(error, RejectRecord)
-        if not rejected and (line := self._bugs.admit(bug_of(error), name)) is not None:
-            self.log.warning(
-                "handler failed on %r seq %d, retrying every %g s: %s%s",
-                *(name, seq, self._settings.retry, text, not_logged(line.held)),
-                exc_info=error,
-            )
-        if not rejected and (not by_handler or not limit or topic.failures < limit):
-            self._retries[name] = time.monotonic() + self._settings.retry
-        elif name == self.letters.topic:
+
+    def _pause(self, failures: int) -> float:
+        """Return the seconds until the next attempt."""
+        first = self._settings.retry
+        return min(first * (1 << min(max(failures - 1, 0), 16)), max(first, MAX_PAUSE)) if self.keeps_order else first
+
+    def _is_spent(self, topic: TopicQueue) -> bool:
+        """Return whether the record at the cursor has had all its attempts."""
+        return not self.keeps_order and 0 < self.letters.limit <= topic.failures
+
+    def _set_aside(self, topic: TopicQueue, error: BaseException) -> None:
+        """Make the record at the cursor a dead letter. A letter itself is only skipped."""
+        name = topic.topic
+        if name == self.letters.topic:
             self.counters["dead_letters_skipped"] += 1
-            self._log_seldom(("skipped", name), self.log.error, f"skipped {name!r} seq {seq} after {topic.failures} failures: {text}")
-            self._advance(topic, 1)
+            text = f"skipped {name!r} seq {topic.cursor} after {topic.failures} failures: {describe(error)}"
+            self._log_seldom(("skipped", name), self.log.error, text)
+            self._pass_record(topic)
         elif not self.letters.write(topic, error):
             self._retries[name] = time.monotonic() + self._settings.retry
+
+    def _pass_record(self, topic: TopicQueue) -> None:
+        """Continue after the record at the cursor, which the handler has not handled."""
+        self._advance(topic, 1)
+        self._ready[topic.topic] = None
 
     def _letter_written(self, name: str, letter: int) -> None:
         topic = self._topic(name)
@@ -432,8 +499,7 @@ class Consumer:
         self._metrics.dead_letter(name)
         text = describe(topic.error) if topic.error is not None else ""
         self._log_seldom(("letter", name), self.log.error, f"{name!r} seq {topic.cursor} became dead letter {letter}: {text}")
-        self._advance(topic, 1)
-        self._ready[name] = None
+        self._pass_record(topic)
 
     def _log_seldom(self, key: Hashable, log: Callable[..., None], text: str) -> None:
         """Log a failure, unless one with the same key was logged recently."""
@@ -450,6 +516,10 @@ class Consumer:
 
     def _move(self, topic: TopicQueue, cursor: int) -> None:
         before = topic.held
+        if cursor != topic.cursor:
+            topic.deaths = 0
+            topic.is_stuck = False
+            self._retries.pop(topic.topic, None)
         topic.advance(cursor - topic.cursor)
         self._count_memory(topic.held - before)
         topic.attempt, topic.failures, topic.error = 1, 0, None
@@ -503,12 +573,21 @@ class Consumer:
         """
         late = time.monotonic() - self._settings.limits.slow_member_timeout
         found = [topic for topic in self.topics.values() if topic.outstanding is not None and topic.since < late] if announce else []
-        topics = {topic.topic: topic for topic in islice((*self._failing.values(), *found), MOST_TROUBLES)}.values()
-        return [HandlerTrouble(topic.topic, topic.errors, topic.raised, topic.since < late) for topic in topics]
+        topics = {topic.topic: topic for topic in islice((*reversed(self._failing.values()), *found), MOST_TROUBLES)}.values()
+        return [HandlerTrouble(topic.topic, topic.errors, topic.raised, topic.is_stuck or topic.since < late) for topic in topics]
+
+    def stuck(self) -> Iterator[HandlerTrouble]:
+        """Yield the topics for which publishers must not wait, the latest failure first."""
+        return (
+            HandlerTrouble(topic.topic, topic.errors, topic.raised, True) for topic in reversed(self._failing.values()) if topic.is_stuck
+        )
 
     def failing(self) -> tuple[Failing, ...]:
         """Return the failing records, each of which blocks its topic."""
         return self.letters.failing(self.topics.values())
+
+    def warning(self, row: Failing) -> StatusWarning:
+        return self.letters.warning(row, 0 if self.keeps_order else self.letters.limit)
 
     def end_warning(self) -> str:
         """Return a warning if records wait for a handler that has ended, else "".

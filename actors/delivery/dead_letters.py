@@ -1,4 +1,4 @@
-"""Writes dead letters: records that failed too often.
+"""Writes dead letters: records that a handler has rejected, or on which it has given up.
 
 A node publishes a dead letter as a record in the dead-letter topic, so every node receives it. The letter has the data and headers of the
 original record, and `dead-letter-…` headers that describe the failure. Each node whose main handler fails on a record writes its own
@@ -8,6 +8,7 @@ letter. Handlers with the same name share one letter.
 from __future__ import annotations
 
 import hashlib
+import shlex
 import time
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
@@ -217,13 +218,12 @@ class Letters:
         letter = self._pending.get(topic)
         return "" if letter is None else letter.refused or "publishing is in progress"
 
-    def warning(self, row: Failing) -> StatusWarning:
-        limit = f" of {self.limit}" if self.limit else ""
-        skip = (
-            f"it skips the record after attempt {self.limit}"
-            if limit
-            else "to skip the record, restart the node with repl_attempts above 0"
-        )
+    def warning(self, row: Failing, attempts: int) -> StatusWarning:
+        """Return the warning for a record that gets so many `attempts`. 0: it keeps its place."""
+        limit = f" of {attempts}" if attempts else ""
+        whose = f" --name {shlex.quote(self._handler)}" if self._handler else ""
+        command = f"coterie topics skip {shlex.quote(row.topic)} {row.seq}{whose}"
+        skip = f"it skips the record after attempt {attempts}" if attempts else f"correct the cause, or run `{command}`"
         text = (
             f"topic {row.topic!r} has waited for {brief_duration(row.seconds)} ({skip}), because "
             f"the handler fails on {row.topic!r} seq {row.seq} on {row.node} (attempt {row.attempts}{limit}): "

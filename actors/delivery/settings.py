@@ -17,8 +17,8 @@ class DeliverySettings:
 
     Attributes:
         limits: The publisher's limits. A handler call longer than `slow_member_timeout` is reported to the leader.
-        retry: Pause before the node retries a record that the handler failed to handle.
-        attempts: Number of failures after which a record becomes a dead letter. 0: never.
+        retry: First pause before the node retries a record that the handler failed to handle.
+        attempts: Number of failures after which a record becomes a dead letter, unless its handler is strict. 0: never.
         deliver_from: See `Config`.
         memory: Bytes of records that may wait for one handler in memory. All handlers together may have twice as many.
         directory: Directory for temporary files. None: the system's temporary directory.

@@ -41,6 +41,9 @@ class TopicQueue:
     error: BaseException | None = None  # The handler last raised this exception for the record at the cursor.
     failures: int = 0  # The current handler has failed this many times on the record at the cursor.
     errors: int = 0  # This counts the failures since the handler last succeeded in this topic.
+    deaths: int = 0  # The handler's process or actor has ended this many times while it had the record at the cursor.
+    singly_until: int = 0  # One of the records before this one may kill its process, so each of them is delivered alone.
+    is_stuck: bool = False  # This is true if the record at the cursor has failed so often that publishers don't wait for it.
     raised: str = ""  # This text names the type of the last exception.
     failing_since: float = 0.0  # The handler first failed on the record at the cursor at this time, in monotonic seconds.
     # The handler first got the record at the cursor at this time, in monotonic seconds. It is 0.0 if the record is older than the handler.

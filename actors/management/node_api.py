@@ -150,7 +150,7 @@ def take_acks(ports: NodePorts, batch: node.AckBatch) -> None:
     """Pass on a message of the stream `Acks`. Raises InvalidRequest."""
     troubles = None
     if batch.HasField("handler"):
-        troubles = [HandlerTrouble(t.topic, t.errors, t.error[:100], t.stuck) for t in batch.handler.troubles[:MOST_TROUBLES]]
+        troubles = [HandlerTrouble(t.topic, t.errors, t.error[:100], t.stuck) for t in batch.handler.troubles[: 2 * MOST_TROUBLES]]
     ports.acks(check_id(batch.node_id), {ack.topic: ack.seq for ack in batch.acks}, batch.announce, batch.reads, troubles)
 
 

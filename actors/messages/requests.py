@@ -347,8 +347,9 @@ class RegisterHandler(Request[bool]):
         type: The type of these messages, such as a dataclass. None: bytes.
         args, kwargs: If `ref` is a class, the arguments of its constructor.
         grace: How long the next actor waits for one that stops, including its `on_stop`. None: 10 s.
-        strict: For a class, whether a failing message keeps its place until it returns, or raises a deliberate error. With False,
+        strict: Whether a failing message or record keeps its place until it returns, or raises a deliberate error. With False,
             a tell, a timer or a record that has begun no step or ask becomes a dead letter after `Config.repl_attempts` attempts.
+            So does every record with `each="process"`.
         unfit: For a class, "letter" makes a dead letter of a message that it can't take, unless that has begun a step or an ask.
             With "wait", such a message is retried like any other, so it waits for a deploy, and blocks later ones.
         concurrency: With `each="key"`, how many calls run at a time in this process. None: 16 threads, or 1,000 coroutines.
@@ -387,6 +388,8 @@ class RegisterHandler(Request[bool]):
     since: float | None = attrs.field(default=None, kw_only=True)
     # The library sets this for a topic function, to distinguish it from another function with the same name.
     function: str | None = attrs.field(default=None, kw_only=True)
+    # The library sets this if `strict` applies to the handler's records. A process of 0.11.0 doesn't send it, and so keeps its own rule.
+    keeps_order: bool = attrs.field(default=False, kw_only=True)
 
 
 @attrs.define(frozen=True)

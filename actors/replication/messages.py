@@ -363,7 +363,7 @@ class Topology:
         return min(present, key=lambda voter: voter in self.unfit, default=None)
 
 
-MOST_TROUBLES: Final = 100  # A member reports handler problems for at most this many topics.
+MOST_TROUBLES: Final = 100  # A member reports problems in at most this many topics of its main handler, and as many of the others.
 
 
 class HandlerTrouble(NamedTuple):
@@ -372,7 +372,7 @@ class HandlerTrouble(NamedTuple):
     Attributes:
         errors: How often the handler has failed on this topic since its last success.
         error: The type of the last exception.
-        stuck: The handler has made no progress for `slow_member_timeout`.
+        stuck: A record has failed three times in a row, or the handler has made no progress for `slow_member_timeout`.
     """
 
     topic: str

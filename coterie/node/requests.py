@@ -90,6 +90,7 @@ class Requests:
         self._components, self._observed, self._router, self._when_done = components, observed, router, when_done
         self._leaves, self._requested = leaves, requested
         self._handler: Any = None
+        self._keeps_order = False
         self._unanswered = Quota(MAX_WAITING, MAX_WAITING_BYTES)
         # A request stays in the inbox of a handler that hangs, also after its deadline.
         self._at_handler = Quota(MAX_WAITING, MAX_WAITING_BYTES)
@@ -100,9 +101,10 @@ class Requests:
         handler = message.ref
         if message.name:
             self._components.replication.add_handler(message)
-        elif self._handler is None or handler.actor_urn != self._handler.actor_urn:
+        elif self._handler is None or handler.actor_urn != self._handler.actor_urn or message.keeps_order != self._keeps_order:
             self._handler, self._at_handler = handler, Quota(MAX_WAITING, MAX_WAITING_BYTES)
-            self._components.set_handler(handler)
+            self._keeps_order = message.keeps_order
+            self._components.set_handler(handler, message.keeps_order)
         return True
 
     # -- writes and reads -----------------------------------------------------------------------------------------------------

@@ -52,6 +52,7 @@ class Decorators:
         start: StartAt | None = None,
         name: str | None = None,
         type: object = None,  # noqa: A002 - as in `RegisterHandler`
+        strict: bool = True,
     ) -> Callable[[F], F]:
         """Call a function with each record of a topic, one at a time.
 
@@ -64,7 +65,7 @@ class Decorators:
         `str` or a number. With `bytes`, or without a type, the function gets the record as it is. A parameter with the type `Record` gets
         the topic, the number and the headers. An `async` function runs on the application's event loop.
 
-        If the function raises, it is called again, up to `Config.repl_attempts` times. Then the record becomes a dead letter.
+        If the function raises, the record keeps its place, and runs again with growing pauses. Later records of its topic wait.
         A record that doesn't fit the type becomes a dead letter at once, as after `RejectRecord`.
 
         Args:
@@ -76,6 +77,7 @@ class Decorators:
             start: Where a new function begins: `now` (the default), or at the `oldest` record that the node still has.
             name: The name under which coterie stores the function's position. It is required, unless `each` is `process`.
             type: The type of the records, in place of the parameter's annotation.
+            strict: With False, or with `each="process"`, a record becomes a dead letter after `Config.repl_attempts` failures.
 
         Raises:
             InvalidRequest: `each` or `name` is missing, or a value is not valid.
@@ -90,7 +92,7 @@ class Decorators:
 
         def register(function: F) -> F:
             names = sys._getframe(1).f_locals  # annotations may use a class that is defined beside the function
-            self._functions.add_topic(TopicFunction(function, topic, name, each, begins, self._functions.loop, names, type))
+            self._functions.add_topic(TopicFunction(function, topic, name, each, begins, self._functions.loop, names, type, strict))
             return function
 
         return register

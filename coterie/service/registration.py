@@ -473,8 +473,6 @@ def check_arguments(message: RegisterHandler) -> None:
         raise InvalidRequest('with each="key", the cluster starts an instance for each key; register the class of a ClusterActor')
     if message.unfit != "wait" and not is_actor_class(message.ref):
         raise InvalidRequest("unfit is an option of a class, whose messages the cluster stores; register the class, or leave it out")
-    if message.strict is not True and not is_actor_class(message.ref):
-        raise InvalidRequest("strict is an option of a class, whose messages the cluster stores; register the class, or leave it out")
     if message.row_budget is not None and not is_actor_class(message.ref):
         raise InvalidRequest("row_budget is an option of a class with rows; register the class, or leave it out")
     if (message.history, message.history_budget) != (None, None) and not is_actor_class(message.ref):

@@ -50,6 +50,7 @@ class TurnHandler(HandlerActor):
         self._function.began = self._began
         self.handler_name, self.handler_topics = function.handler_name, function.handler_topics
         self.handler_function = function.handler_function
+        self.strict = function.strict
         self.each, self.start_at = function.each, function.start_at  # type: ignore[assignment]
         super().__init__()
         self._node, self._locks, self._name = node, locks, PREFIX + function.handler_name

@@ -13,6 +13,7 @@ from typing import Any, Final, Literal, cast, get_args, get_origin
 from coterie.actors.errors import InvalidRequest, RejectRecord, UndecodablePayload, meaning
 from coterie.actors.handler import Record
 from coterie.actors.handler_messages import FOR_HANDLER, REQUEUED
+from coterie.actors.handler_registration import check_strict
 from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.messages import DeadLetter, Each, StartAt
 from coterie.actors.runtime.arguments import plain
@@ -53,6 +54,7 @@ class TopicFunction:
         loop: EventLoop,
         names: Mapping[str, object] | None = None,
         kind: object = None,
+        strict: bool = True,
     ) -> None:
         topics, name, each, start = plain(topics), plain(name), plain(each), plain(start)
         if not callable(function):
@@ -65,6 +67,7 @@ class TopicFunction:
             raise InvalidRequest(_missing_options(function, topics, each, self.handler_name))
         if not (kind is None or isinstance(kind, type) or get_origin(kind) or type(kind).__module__.startswith("typing")):
             raise InvalidRequest(f"type={kind!r:.80}: pass a type, such as a dataclass or `Order | Refund`")
+        self.strict = check_strict(strict)
         self._given_type = kind
         self.defined, self._loop = function, loop
         self.function = body_runs(function)

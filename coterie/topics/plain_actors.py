@@ -51,11 +51,13 @@ class ActorFunction(TopicFunction):
         self._replacing = threading.Lock()  # the handler either stops with the actor, or passes to the next
         cls = self.actor.actor_class
         name, each, start_at, topics = message.name, message.each, message.start_at, message.topics
+        strict = message.strict
         if isinstance(self.actor, Ref) and isinstance(handler := self.actor.actor, HandlerActor):
             name = name or handler.handler_name
             each = each or handler.each
             start_at = start_at or handler.start_at
             topics = topics or handler.handler_topics
+            strict = strict and handler.strict is not False
         if not isinstance(topics, str) or not topics:
             raise InvalidRequest(
                 f"topics={topics!r:.80}: {self} is no HandlerActor, so it needs topics, as in RegisterHandler(ref, topics='orders.*')"
@@ -72,7 +74,7 @@ class ActorFunction(TopicFunction):
                 f"{self} needs a `name` with each='cluster', under which its position is stored, so that renaming the class loses no "
                 f"records. If it has run with coterie 0.11.0 or earlier, name={default_name!r} keeps its position"
             )
-        super().__init__(self._ask, topics, name or default_name, each or "node", start_at or "now", loop, kind=message.type)
+        super().__init__(self._ask, topics, name or default_name, each or "node", start_at or "now", loop, kind=message.type, strict=strict)
         self.handler_function = cls.__qualname__  # without the module, whose name depends on how it was started
         self._prepare()  # unlike an annotation, the type must be complete now
 
@@ -150,7 +152,7 @@ class ActorFunction(TopicFunction):
 
         A second handler would overlap with the current batch, and with `each="process"` it would skip the backlog.
         """
-        same_records = (self.each, self.handler_topics) == (successor.each, successor.handler_topics)
+        same_records = (self.each, self.handler_topics, self.strict) == (successor.each, successor.handler_topics, successor.strict)
         replays = successor.each == "process" and successor.start_at == "oldest"
         running = handler.actor
         if replays or not same_records or not isinstance(running, ActorHandler):  # with `each="cluster"`, the lock keeps the order

@@ -5,9 +5,9 @@ from __future__ import annotations
 import inspect
 from typing import TYPE_CHECKING, Final
 
+from coterie.actors.deliberate import is_deliberate
 from coterie.actors.errors import CallCancelled, InvalidRequest, describe
 from coterie.durable.call.branches import LEAD_PASSES, CallBranches
-from coterie.durable.encoding.failures import is_deliberate
 from coterie.durable.turns.wait_errors import CANCEL_LOSERS, describe_wait
 
 if TYPE_CHECKING:

@@ -10,6 +10,7 @@ from typing import Any, Final, cast
 
 import msgspec
 
+from coterie.actors.deliberate import DELIBERATE
 from coterie.actors.errors import CoterieError, describe
 from coterie.durable.encoding.error_values import STAND_IN, Forms, path_of, read_value, required, write_values
 from coterie.sdk.actor_call import warn_once
@@ -17,7 +18,6 @@ from coterie.transport.interruptions import ignoring_errors
 
 ARGS: Final = "*args"  # An error's `args` are stored among its attributes, under this name.
 # This attribute marks a plain `HandlerFailed` that stands for an error that the callee has raised on purpose.
-DELIBERATE: Final = "_coterie_deliberate"
 # An error may take this many bytes, with all errors in its group. Past this size, a group keeps one bare error of each further class.
 ROOM: Final = 256 << 10
 MAX_DEPTH: Final = 32  # Exception groups may be nested this deep. Deeper groups are flattened.

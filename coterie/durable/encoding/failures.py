@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import re
 import traceback
-from collections.abc import Iterator
 from typing import Final
 
 import msgspec
 
+from coterie.actors.deliberate import DELIBERATE, UNFIT, is_deliberate, ungrouped
 from coterie.actors.errors import (
     CoterieError,
     Deadlock,
@@ -23,7 +23,6 @@ from coterie.actors.errors import (
 )
 from coterie.durable.encoding.error_forms import (
     ARGS,
-    DELIBERATE,
     ErrorForm,
     ErrorWriter,
     build,
@@ -42,7 +41,6 @@ MAX_TRACEBACK: Final = 16_000  # A stored traceback keeps this many characters.
 MAX_ATTRIBUTES: Final = 16  # Callers before 0.10.0 get at most this many attributes of an error.
 _UNSTORABLE: Final = "_coterie_unstorable"
 _OVERTIME: Final = "_coterie_overtime"
-_UNFIT: Final = "_coterie_unfit"
 # Replies of 0.8.0 say only in their text that the callee has raised `RejectRecord`. This pattern matches that text, unless the error came
 # from `unfit`.
 _REJECTED_BY_0_8: Final = re.compile(rb"RejectRecord: (?!the message doesn't fit |\S+ takes no messages; )")
@@ -77,23 +75,9 @@ def is_answer(error: BaseException) -> bool:
     return all(isinstance(each, HandlerFailed) and type(each) not in (HandlerFailed, Deadlock) for each in ungrouped(error))
 
 
-def is_deliberate(error: BaseException) -> bool:
-    """Return whether an error ends its message, so that no retry follows.
-
-    `Deadlock` counts, since its circle would otherwise never open. A group is deliberate if all its errors are.
-    """
-    return all(map(_is_deliberate, ungrouped(error)))
-
-
 def is_refusal(error: BaseException) -> bool:
     """Return whether an error is deliberate, and no `Deadlock`, which may pass."""
     return is_deliberate(error) and not isinstance(meaning(error), Deadlock)
-
-
-def _is_deliberate(error: BaseException) -> bool:
-    if isinstance(error, RejectRecord):
-        return not is_unfit(error)
-    return isinstance(error, HandlerFailed) and (type(error) is not HandlerFailed or DELIBERATE in vars(error))
 
 
 def deliberate(error: BaseException) -> BaseException:
@@ -126,25 +110,16 @@ def is_overtime(error: BaseException) -> bool:
 def unfit(text: str) -> RejectRecord:
     """Return the error for a message that this version of a class can't take."""
     error = RejectRecord(text)
-    vars(error)[_UNFIT] = True
+    vars(error)[UNFIT] = True
     return error
 
 
 def is_unfit(error: BaseException) -> bool:
-    return _UNFIT in vars(error)
+    return UNFIT in vars(error)
 
 
 def is_over_limit(error: BaseException) -> bool:
     return any(_UNSTORABLE in vars(each) and isinstance(each, PayloadTooLarge) for each in ungrouped(error))
-
-
-def ungrouped(error: BaseException) -> Iterator[BaseException]:
-    """Yield the errors of a group, or else the error itself."""
-    if isinstance(error, HandlerFailed) or not isinstance(error, BaseExceptionGroup):
-        yield error
-    else:
-        for each in error.exceptions:
-            yield from ungrouped(each)
 
 
 def reply_for(error: BaseException) -> Output:

@@ -11,9 +11,10 @@ from collections.abc import Container, Iterable
 from functools import partial
 from typing import Final
 
+from coterie.actors.deliberate import is_deliberate
 from coterie.actors.errors import Deadlock, InvalidRequest, describe, meaning
 from coterie.actors.runtime import LightFuture
-from coterie.durable.encoding.failures import is_deliberate, is_overtime, is_refusal, reply_for
+from coterie.durable.encoding.failures import is_overtime, is_refusal, reply_for
 from coterie.durable.turns.asks import (
     RETRY_PAUSE,
 )

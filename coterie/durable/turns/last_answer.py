@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from coterie.actors.deliberate import is_deliberate
 from coterie.actors.runtime import LightFuture
-from coterie.durable.encoding.failures import is_deliberate
 from coterie.durable.turns.asks import Asked, Wait, error_for
 from coterie.durable.turns.tracked_wait import Tracked
 from coterie.state.durable.messages import Output

@@ -9,10 +9,11 @@ import math
 from functools import partial
 from typing import Final
 
+from coterie.actors.deliberate import is_deliberate
 from coterie.actors.errors import InvalidRequest, Retry, describe
 from coterie.actors.runtime.durations import LONGEST
 from coterie.actors.runtime.durations import seconds as to_seconds
-from coterie.durable.encoding.failures import deliberate, is_deliberate
+from coterie.durable.encoding.failures import deliberate
 from coterie.durable.turns.asks import (
     RUN,
     Asked,

@@ -15,8 +15,9 @@ from collections.abc import Callable
 from itertools import islice
 from typing import Final
 
+from coterie.actors.deliberate import is_deliberate, ungrouped
 from coterie.actors.errors import DeadlineExceeded, InvalidRequest, PathChanged
-from coterie.durable.encoding.failures import is_deliberate, is_refusal, is_unstorable, overtime, ungrouped
+from coterie.durable.encoding.failures import is_refusal, is_unstorable, overtime
 from coterie.durable.turns.asks import (
     RUN,
     Asked,

@@ -29,6 +29,7 @@ from coterie.actors.errors import NoQuorum, StorageError
 from coterie.actors.handler_messages import ALL_TOPICS, SetHandler
 from coterie.actors.messages import Publish
 from coterie.actors.replication.messages import (
+    MOST_TROUBLES,
     AcksArrived,
     AcksWanted,
     DeliveryView,
@@ -185,6 +186,7 @@ class Delivery(Actor[DeliveryMessage]):
         elif isinstance(message, Restored):
             self._restored(message)
         elif isinstance(message, SetHandler):
+            self._main.keeps_order = message.keeps_order
             self._main.set_handler(message.ref)
         elif isinstance(message, AddHandler):
             self._add_handler(message)
@@ -406,17 +408,18 @@ class Delivery(Actor[DeliveryMessage]):
     # -- the status -----------------------------------------------------------------------------------------------------------
 
     def _troubles(self, announce: bool) -> list[HandlerTrouble]:
-        return self._main.troubles(announce)
+        others = (trouble for other in self._others.values() if other.durable for trouble in other.stuck())
+        return [*self._main.troubles(announce), *itertools.islice(others, MOST_TROUBLES)]
 
     def _view(self, wanted: Collection[str]) -> DeliveryView:
         main, acked = self._main, self._acks.acked
         failing = main.failing()
-        warnings = [*map(main.letters.warning, failing), *(text for commands in self._commands.values() for text in commands.warnings)]
+        warnings = [*map(main.warning, failing), *(text for commands in self._commands.values() for text in commands.warnings)]
         for other in self._others.values():
             if other.troubled:
                 rows = other.failing()
                 failing += rows
-                warnings += map(other.letters.warning, rows)
+                warnings += map(other.warning, rows)
         ended = [warning_kinds.HANDLER_ENDED(text) for consumer in (*self._others.values(), main) if (text := consumer.end_warning())]
         warnings += ended
         # Without a main handler, only the subscribed functions get records.

@@ -227,6 +227,8 @@ class ClusterConsumer(AdditionalConsumer):
         if cursor < topic.cursor:  # The cursor may be ahead, for example if the function is newer on this node than in the cluster.
             self._forget(topic)
             topic.cursor = cursor
+            topic.deaths = 0
+            topic.is_stuck = False
             if self.handler is not None:
                 self._acks.withdraw(name, cursor - 1)
         elif cursor == topic.cursor:
@@ -361,9 +363,9 @@ class ClusterConsumer(AdditionalConsumer):
         else:
             self._stand_by()  # The next holder of the lock announces itself in the map.
 
-    def _letter_written(self, name: str, letter: int) -> None:
-        super()._letter_written(name, letter)
-        self._unsaved[name] = self._topic(name).cursor
+    def _pass_record(self, topic: TopicQueue) -> None:
+        super()._pass_record(topic)
+        self._unsaved[topic.topic] = topic.cursor
 
     def _skip_missing(self, topic: TopicQueue, first: int, last: int) -> None:
         super()._skip_missing(topic, first, last)

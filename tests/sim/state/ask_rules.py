@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
 
+from coterie.actors.deliberate import is_deliberate
 from coterie.actors.errors import Deadlock, HandlerFailed, InvalidRequest
-from coterie.durable.encoding.failures import is_deliberate
 from coterie.proto.command import decode_command
 from coterie.proto.raft_messages import COMMAND, LogEntry
 from coterie.proto.record_batch import IDENTITY_HEADER

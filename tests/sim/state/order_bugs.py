@@ -6,6 +6,7 @@ from collections.abc import Callable
 from itertools import count
 from typing import Any
 
+from coterie.actors import deliberate
 from coterie.actors.errors import HandlerFailed
 from coterie.actors.messages.fields import Unfit
 from coterie.durable.encoding import failures, outputs
@@ -79,8 +80,8 @@ def call_sees_the_error_of_a_callee() -> Patch:
 
 def reply_forgets_its_intent() -> Patch:
     """A callee's error is deliberate only if its class arrives."""
-    original = failures._is_deliberate
-    return failures, "_is_deliberate", lambda error: original(error) and type(error) is not HandlerFailed
+    original = deliberate._is_deliberate
+    return deliberate, "_is_deliberate", lambda error: original(error) and type(error) is not HandlerFailed
 
 
 def retry_keeps_the_error_of_a_callee() -> Patch:

@@ -9,7 +9,8 @@ from typing import NamedTuple
 import pytest
 
 from coterie import ClusterActor, Deadlock, HandlerFailed, RejectRecord, UndecodablePayload
-from coterie.durable.encoding.failures import DETAILS, error_of, is_deliberate, reply_for
+from coterie.actors.deliberate import is_deliberate
+from coterie.durable.encoding.failures import DETAILS, error_of, reply_for
 from coterie.durable.encoding.step_errors import decode_step_error, encode_step_error
 from coterie.state.durable.messages import size_of
 from coterie.testing import LocalActors

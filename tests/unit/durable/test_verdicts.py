@@ -2,8 +2,9 @@
 
 import pytest
 
+from coterie.actors.deliberate import is_deliberate
 from coterie.actors.errors import Deadlock, HandlerFailed, InvalidRequest, PayloadTooLarge, RejectRecord
-from coterie.durable.encoding.failures import DETAILS, error_of, is_deliberate, reply_for, unfit, unstorable
+from coterie.durable.encoding.failures import DETAILS, error_of, reply_for, unfit, unstorable
 from coterie.durable.turns.verdicts import DEATHS, FailedAttempt, Verdict, verdict_for
 from coterie.state.durable.messages import SKIPPED, Output
 

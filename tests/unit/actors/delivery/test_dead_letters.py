@@ -180,7 +180,7 @@ def test_without_a_limit_the_status_says_how_to_skip_the_record():
         n1.handle(poison)
         publish(n1, "t", b"bad")
         eventually(lambda: n1.view().failing)
-        assert "(to skip the record, restart the node with repl_attempts above 0)" in n1.view().warnings[0]
+        assert "(correct the cause, or run `coterie topics skip t 1`)" in n1.view().warnings[0]
 
 
 def test_cursor_waits_until_the_letter_is_committed():
