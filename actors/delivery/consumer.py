@@ -26,6 +26,7 @@ from coterie.actors.deliberate import is_deliberate
 from coterie.actors.delivery.ack_sender import Acks
 from coterie.actors.delivery.dead_letters import Letters
 from coterie.actors.delivery.settings import DeliverySettings
+from coterie.actors.delivery.skips import Skips
 from coterie.actors.delivery.topic_queue import TopicQueue
 from coterie.actors.disk.lmdb_format import Damaged
 from coterie.actors.errors import HandlerFailed, describe
@@ -57,6 +58,7 @@ class DeliveryContext:
     emit: Callable[[Any], object]
     publish: Callable[[Publish], LightFuture]
     settings: DeliverySettings
+    skips: Skips = attrs.field(factory=Skips)
     term: int = 0
     held: int = 0  # All consumers together hold this many bytes of records in memory.
     gaps: int = 0  # This counts the gaps that all consumers together have skipped.
@@ -356,11 +358,23 @@ class Consumer:
         hole = topic.hole()
         if hole is not None:
             self._skip_missing(topic, *hole)
+        if not topic.batches:
+            return
+        skips = self._context.skips
+        if topic.batches[0].time < skips.doubtful_until:
+            skips.load()
+            return
+        skipped = skips.first_from(self.name, topic.topic, topic.cursor)
+        if skipped == topic.cursor:
+            self._skip(topic)
+            return
         # The last death counts only if the record was alone, which it is from the third one on.
         if topic.deaths >= STUCK_AFTER and topic.error is not None and self._is_spent(topic):
             self._set_aside(topic, topic.error)
             return
-        most = self._most_records(topic)
+        most = 1 if topic.cursor < topic.singly_until else MAX_RECORDS
+        if skipped is not None:
+            most = min(most, skipped - topic.cursor)
         front = topic.front(most)
         if front is None:
             return
@@ -381,10 +395,6 @@ class Consumer:
             topic.since = topic.started
         topic.outstanding = future = self._send(message)
         self._when_done(future, partial(self._answered, message), at_once=True)
-
-    def _most_records(self, topic: TopicQueue) -> int:
-        """Return how many records the next `Deliver` may have."""
-        return 1 if topic.cursor < topic.singly_until else MAX_RECORDS
 
     def _send(self, message: Deliver) -> LightFuture:
         answer: LightFuture = self.handler.ask(message, block=False)
@@ -491,7 +501,7 @@ class Consumer:
     def _pass_record(self, topic: TopicQueue) -> None:
         """Continue after the record at the cursor, which the handler has not handled."""
         self._advance(topic, 1)
-        self._ready[topic.topic] = None
+        self._ready[topic.topic] = self._context.due[self] = None
 
     def _letter_written(self, name: str, letter: int) -> None:
         topic = self._topic(name)
@@ -506,6 +516,26 @@ class Consumer:
         held = self._repeats.held_back(key)
         if held is not None:
             log("%s%s", text, not_logged(held))
+
+    # -- the operator's orders ------------------------------------------------------------------------------------------------
+
+    def end_pauses(self, topic: str | None) -> None:
+        """Retry the failing record of a topic now. None: those of all topics."""
+        for name in [name for name in self._retries if topic in (None, name)]:
+            del self._retries[name]
+            self._ready[name] = self._context.due[self] = None
+
+    def look_again(self) -> None:
+        """Continue in the topics that have waited for the skips."""
+        self._ready |= dict.fromkeys(self.topics)
+        self._context.due[self] = None
+
+    def _skip(self, topic: TopicQueue) -> None:
+        """Pass the record at the cursor. The operator's request has written its dead letter."""
+        self.log.info("%r seq %d is skipped, as an operator has ordered", topic.topic, topic.cursor)
+        topic.errors = 0
+        self._acks.troubles_changed |= self._failing.pop(topic.topic, None) is not None
+        self._pass_record(topic)
 
     # -- cursors --------------------------------------------------------------------------------------------------------------
 

@@ -60,6 +60,27 @@ def write_letter(letters: str, letter: DeadLetter, class_name: str = "") -> Publ
     return Publish(letters, letter.data, message_id=message_id, headers={**letter.headers, **own}, class_name=class_name)
 
 
+def letter_for(letters: str, batch: NewBatch, seq: int, node: str, handler: str, attempts: int, reason: str) -> Publish:
+    """Return the `Publish` of a dead letter for the record `seq` of a batch."""
+    record = batch.records[seq - batch.first_seq]
+    data, headers = content_of(record)
+    letter = DeadLetter(
+        letter=0,
+        time=0.0,
+        topic=batch.topic,
+        seq=seq,
+        index=batch.index,
+        published=batch.time,
+        node=node,
+        attempts=attempts,
+        reason=reason,
+        data=data,
+        headers=application_headers(headers),
+        handler=handler,
+    )
+    return write_letter(letters, letter, _class_of(record))
+
+
 def _class_of(record: Record) -> str:
     return (content_of(record)[1] or {}).get(CLASS_HEADER, "")
 
@@ -139,23 +160,8 @@ class Letters:
         front = queue.front(1)
         if front is None:
             return False
-        batch, (record,) = front
-        data, headers = content_of(record)
-        letter = DeadLetter(
-            letter=0,
-            time=0.0,
-            topic=queue.topic,
-            seq=queue.cursor,
-            index=batch.index,
-            published=batch.time,
-            node=self._node,
-            attempts=queue.failures,
-            reason=describe(error),
-            data=data,
-            headers=application_headers(headers),
-            handler=self._handler,
-        )
-        self._pending[queue.topic] = _PendingLetter(write_letter(self.topic, letter, _class_of(record)))
+        letter = letter_for(self.topic, front[0], queue.cursor, self._node, self._handler, queue.failures, describe(error))
+        self._pending[queue.topic] = _PendingLetter(letter)
         self.resend(time.monotonic())
         return True
 

@@ -116,7 +116,7 @@ def members(target: Target, output: str | None, watch: str | None, count: int | 
 @target_options("3s")
 @combine(OUTPUT, WATCH)
 def topics(target: Target, output: str | None, watch: str | None, count: int | None) -> None:
-    """Show topics, delete them, or change their retention.
+    """Show topics, delete them, or retry and skip their records.
 
     For each topic, shows the last published sequence number, the last one that the answering node has delivered, the retained records and
     bytes, the limits, and how far each node lags behind. The exit codes are the same as for status.
@@ -239,6 +239,8 @@ def topics_document(status: Document) -> Document:
     document = {**source, "Topics": topics, "TopicsLeftOut": status.get("TopicsLeftOut", 0)}
     codes = warning_kinds.STATUS_INCOMPLETE.code, warning_kinds.STATUS_LACKS_TASKS.code
     incomplete = [str(warning) for warning in warnings_in(status) if warning.facts.code in codes]
+    if failing := [str(warning) for warning in warnings_in(status) if warning.facts.code == warning_kinds.HANDLER_FAILS.code]:
+        document["Failing"] = failing
     return document | {"Warnings": incomplete} if incomplete else document
 
 
@@ -495,6 +497,36 @@ def retain_topics(target: Target, pattern: str, age: str | None, reset: bool, ou
     if reset is not (len(body) == 1):
         raise CommandError("give --records, --bytes or --age, or only --reset")
     _show_change("set-retention", pattern, _change(target, "set-retention", body), output)
+
+
+@topics.command("retry", epilog=examples("topics retry", "", "orders.created --name book"))
+@click.argument("topic", required=False)
+@flag("name", "Only for this function or handler.", variable=False, metavar="NAME")
+@target_options("15s")
+@OUTPUT
+def retry_records(target: Target, topic: str | None, name: str | None, output: str | None) -> None:
+    """Retry failing records now, instead of after their pauses.
+
+    This applies to the functions and handlers of all nodes. Without TOPIC, it applies to all topics.
+    """
+    answer = target.post("retry-records", {"topic": topic, "name": name}, repeatable=True)
+    _show_change("retry-records", topic or "", answer, output, lambda: "the failing records run again now")
+
+
+@topics.command("skip", epilog=examples("topics skip", "orders.created 17 --name book"))
+@click.argument("topic")
+@click.argument("seq", type=click.IntRange(min=1))
+@flag("name", "The function or handler that fails. Default: the main handler.", variable=False, metavar="NAME")
+@target_options("15s")
+@OUTPUT
+def skip_record(target: Target, topic: str, seq: int, name: str | None, output: str | None) -> None:
+    """Set a record aside as a dead letter, for one function or handler.
+
+    The warning in the status has this command with its values. The skip holds on all nodes, and for later replays. It is safe to repeat.
+    """
+    answer = target.post("skip-record", {"topic": topic, "seq": seq, "name": name}, repeatable=True)
+    letter = f", and is dead letter {answer['letter']}" if answer.get("letter") else ""
+    _show_change("skip-record", f"{topic} {seq}", answer, output, lambda: f"{topic} seq {seq} is skipped{letter}")
 
 
 def _change(target: Target, operation: str, body: Document) -> Document:

@@ -120,7 +120,9 @@ def topics_view(document: Document) -> RenderableType:
         )
     more = document.get("TopicsLeftOut")
     fitting = FirstFit(table, Group(narrower, Text("a wider terminal shows sizes and limits", "dim")))
-    return Group(fitting, Text(f"and {more} more topics", "dim")) if more else fitting
+    notes = [Text(f"and {more} more topics", "dim")] if more else []
+    notes += [Text(text, "red") for text in document.get("Failing", ())]
+    return Group(fitting, *notes) if notes else fitting
 
 
 def _jobs(jobs: list[Document]) -> RenderableType:

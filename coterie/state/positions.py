@@ -23,6 +23,7 @@ NEXT: Final = "next:"  # before a topic: its next record. A topic without a key 
 BEGUN: Final = "begun"  # present once the first positions are complete
 TOKEN: Final = "token"
 TOPICS: Final = "topics:"  # before the pattern, so that nodes without the function know which records to keep
+STUCK: Final = "stuck:"  # Before a topic, this key names its latest record that has failed so often that publishers don't wait for it.
 MAX_MOVED: Final = 2000  # topics in one command
 
 

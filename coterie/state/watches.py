@@ -29,6 +29,7 @@ from coterie.state.maps import KeyChanged, StoredValue, sorted_keys
 from coterie.state.messages import KeyRow, MapChanges, MapsConfirmed, OwnedChanges, TaskChanges, WatchMap, WatchOwned
 from coterie.state.ownership import Lost, Owned, node_of
 from coterie.state.ports import Ports
+from coterie.state.record_orders import ORDERS
 from coterie.state.state import Change, SharedState
 from coterie.state.tasks.base import TaskAssigned
 
@@ -100,6 +101,11 @@ def _slices(entries: Mapping[str, StoredValue]) -> list[tuple[list[KeyRow], byte
             parts.append((rows, pack(rows)))
             rows, size = [], 0
     return [*parts, (rows, pack(rows))]
+
+
+def _needs_age(watch: WatchQueue) -> bool:
+    # Each node with a handler watches the orders, which must not make an idle node ask the leader all the time.
+    return isinstance(watch, MapWatch) and watch.map != ORDERS
 
 
 def _row(change: KeyChanged) -> KeyRow:
@@ -365,7 +371,7 @@ class StateWatches:
 
     @property
     def of_maps(self) -> bool:
-        """Whether any map is watched."""
+        """Whether any receiver needs to know the age of its copy of a map."""
         return self._maps > 0
 
     def remember_changes(self) -> None:
@@ -389,7 +395,7 @@ class StateWatches:
             self._by_subject.setdefault(subject, {})[watch] = None
         if isinstance(watch, GroupWatch) or (isinstance(watch, MapWatch) and not watch.group):
             self._aging[watch] = None
-        self._maps += isinstance(watch, MapWatch)
+        self._maps += _needs_age(watch)
         self._sweep_due = True
 
     def close(self, ref: Any) -> None:
@@ -406,7 +412,7 @@ class StateWatches:
             del self._by_subject[subject][watch]
             if not self._by_subject[subject]:
                 del self._by_subject[subject]
-        self._maps -= isinstance(watch, MapWatch)
+        self._maps -= _needs_age(watch)
 
     def _sweep(self, now: float) -> None:
         """Remove the watches whose receivers have ended."""

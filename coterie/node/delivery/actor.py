@@ -12,7 +12,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from fnmatch import fnmatchcase
-from typing import Any, ClassVar, Final, Protocol
+from typing import Any, ClassVar, Final, NamedTuple, Protocol
 
 import attrs
 
@@ -25,7 +25,7 @@ from coterie.actors.delivery.consumer import Consumer, DeliveryContext
 from coterie.actors.delivery.messages import CommandsMoved
 from coterie.actors.delivery.settings import DeliverySettings
 from coterie.actors.delivery.topic_queue import TopicQueue
-from coterie.actors.errors import NoQuorum, StorageError
+from coterie.actors.errors import NoQuorum, StorageError, describe
 from coterie.actors.handler_messages import ALL_TOPICS, SetHandler
 from coterie.actors.messages import Publish
 from coterie.actors.replication.messages import (
@@ -44,6 +44,7 @@ from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref
 from coterie.node.delivery.cluster_wide import ClusterConsumer, ClusterLinks, PositionsChanged
 from coterie.node.delivery.feed import Feed
+from coterie.node.delivery.orders import Orders, OrdersChanged
 from coterie.proto import warning_kinds
 from coterie.proto.command import CHANNELS
 from coterie.state.messages import DeliveryRules, FetchMessages, GetDeliveryRules
@@ -77,6 +78,21 @@ class HandlerPositions(Protocol):
         """
 
 
+@attrs.define(frozen=True)
+class FindHandlers:
+    """Ask for this node's handlers of a topic. Returns {name: FoundHandler}."""
+
+    topic: str
+    seq: int
+
+
+class FoundHandler(NamedTuple):
+    """How often a handler has failed on the record `seq` on this node, and its last error."""
+
+    failures: int = 0
+    error: str = ""
+
+
 DeliveryMessage = (
     NewBatches
     | Stored
@@ -90,6 +106,8 @@ DeliveryMessage = (
     | AcksWanted
     | GetDeliveryView
     | PositionsChanged
+    | OrdersChanged
+    | FindHandlers
     | FetchMessages
     | GetDeliveryRules
 )
@@ -152,6 +170,7 @@ class Delivery(Actor[DeliveryMessage]):
         # Outside the quorum, an index proves nothing: the node may follow a restored cluster, which uses it again for a new record.
         self._in_quorum = False
         self._cursors, self._links = cursors, links
+        self._orders = Orders(self._context, links.state, lambda: (self._main, *self._others.values()))
         # These are the stored positions of the handlers that are not registered yet. The buffer keeps their records meanwhile.
         self._unregistered = cursors.everything()
         for name, known in self._unregistered.items():
@@ -186,9 +205,11 @@ class Delivery(Actor[DeliveryMessage]):
         elif isinstance(message, Restored):
             self._restored(message)
         elif isinstance(message, SetHandler):
+            self._orders.follow()
             self._main.keeps_order = message.keeps_order
             self._main.set_handler(message.ref)
         elif isinstance(message, AddHandler):
+            self._orders.follow()
             self._add_handler(message)
         elif isinstance(message, PositionsChanged):
             message.consumer.changed(message.changes)
@@ -202,7 +223,12 @@ class Delivery(Actor[DeliveryMessage]):
             return self._answer(message)
         return None
 
-    def _answer(self, message: GetDeliveryView | GetDeliveryRules | FetchMessages) -> object:
+    def _answer(self, message: GetDeliveryView | GetDeliveryRules | FetchMessages | FindHandlers | OrdersChanged) -> object:
+        if isinstance(message, OrdersChanged):
+            self._orders.changed(message.changes)
+            return None
+        if isinstance(message, FindHandlers):
+            return self._find_handlers(message)
         if isinstance(message, GetDeliveryView):
             return self._view(message.topics)
         if isinstance(message, GetDeliveryRules):
@@ -406,6 +432,17 @@ class Delivery(Actor[DeliveryMessage]):
         self._report_at = now + REPORT_INTERVAL
 
     # -- the status -----------------------------------------------------------------------------------------------------------
+
+    def _find_handlers(self, message: FindHandlers) -> dict[str, FoundHandler]:
+        main = self._main
+        found = {name: FoundHandler() for name in self._unregistered}
+        has_main = main.handler is not None or main.handler_died or self._context.buffer.state(message.topic).cursor > 0
+        for consumer in (*self._by_topic.matching(message.topic), *([main] if has_main else [])):
+            found.setdefault(consumer.name, FoundHandler())
+            topic = consumer.topics.get(message.topic)
+            if topic is not None and topic.cursor == message.seq and topic.error is not None:
+                found[consumer.name] = FoundHandler(topic.failures, describe(topic.error))
+        return found
 
     def _troubles(self, announce: bool) -> list[HandlerTrouble]:
         others = (trouble for other in self._others.values() if other.durable for trouble in other.stuck())

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import math
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from fnmatch import fnmatchcase
 from functools import partial
 from itertools import islice
@@ -29,6 +29,7 @@ from coterie.actors.disk.lmdb_format import Damaged
 from coterie.actors.errors import InvalidRequest, LockLost, describe
 from coterie.actors.handler_messages import Deliver, GetTurn
 from coterie.actors.messages import RegisterHandler
+from coterie.actors.replication.messages import HandlerTrouble
 from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.runtime import LightFuture, Ref
 from coterie.node.delivery.handover import AskCopies, Handover
@@ -36,7 +37,7 @@ from coterie.proto.command import CHANNELS
 from coterie.state.codec import decode_result
 from coterie.state.commands import Delete, Done, PutKey
 from coterie.state.messages import MapChanges, WatchMap, outcomes_of, request
-from coterie.state.positions import BEGUN, MAX_MOVED, NEXT, PREFIX, TOKEN, TOPICS, move_request, number
+from coterie.state.positions import BEGUN, MAX_MOVED, NEXT, PREFIX, STUCK, TOKEN, TOPICS, move_request, number
 
 # After this node's last process has ended, a process elsewhere has this many seconds to continue before the status warns.
 TAKEOVER: Final = 15.0
@@ -205,6 +206,7 @@ class ClusterConsumer(AdditionalConsumer):
                 stored.pop(key, None)
             else:
                 stored[key] = number(value)
+                self._acks.troubles_changed |= key.startswith(STUCK)
         self._revision = message.revision
         self.handover.begin_turn(stored.get(TOKEN, 0))
         self._context.due[self] = None
@@ -362,6 +364,22 @@ class ClusterConsumer(AdditionalConsumer):
             super()._done(name, future)
         else:
             self._stand_by()  # The next holder of the lock announces itself in the map.
+
+    def _note_error(self, topic: TopicQueue, error: BaseException) -> None:
+        super()._note_error(topic, error)
+        # The nodes that stand by acknowledge only the cluster's position, so they must leave the window too.
+        key = STUCK + topic.topic
+        if topic.is_stuck and not self._is_spent(topic) and (self._stored or {}).get(key) != topic.cursor:
+            command = request(PutKey(self._map, key, b"%d" % topic.cursor))
+            command.continues = True
+            self._links.state(command)  # If this request fails, the record's next failure repeats it.
+
+    def stuck(self) -> Iterator[HandlerTrouble]:
+        yield from super().stuck()
+        stored = self._stored or {}
+        for name in (key.removeprefix(STUCK) for key in reversed(stored) if key.startswith(STUCK)):
+            if stored[STUCK + name] >= stored.get(NEXT + name, 1) and name not in self._failing and self._wants(name):
+                yield HandlerTrouble(name, 0, "", True)
 
     def _pass_record(self, topic: TopicQueue) -> None:
         super()._pass_record(topic)

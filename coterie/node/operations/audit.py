@@ -8,10 +8,12 @@ from typing import Any, Final
 import msgpack
 
 from coterie.actors.messages import Requeue
+from coterie.actors.messages.requests import Operate
 from coterie.state.codec import decode
 from coterie.state.declarations import ops_in
 from coterie.state.durable import repairs
 from coterie.state.messages import StateBatch, StateCommand
+from coterie.state.record_orders import Order
 from coterie.transport.logs import Log
 
 _DATA: Final = frozenset({"put", "delete"})  # These commands write the application's data, which is not an operator's action.
@@ -36,6 +38,11 @@ def log_act(node: str, route: str, message: Any, caller: str, answer: Mapping[st
 
 def log_requeue(node: str, request: Requeue, answer: Mapping[str, object]) -> None:
     _log(node, "requeue", f"letter={request.letter}", request.by, answer)
+
+
+def log_order(node: str, request: Operate, order: Order, answer: Mapping[str, object]) -> None:
+    target = " ".join(f"{name}={value!r}" for name, value in order._asdict().items() if value)
+    _log(node, request.route, target, request.by, answer)
 
 
 def _masked(name: str, value: object) -> object:

@@ -21,7 +21,7 @@ from coterie.actors.management.http_streams import EventFeed
 from coterie.actors.management.requests import Operation, refusal_document
 from coterie.actors.management.service import ClusterService
 from coterie.actors.messages.requests import Operate
-from coterie.node.operations import actor_routes, key_import
+from coterie.node.operations import actor_routes, key_import, record_routes
 from coterie.node.operations.audit import log_act
 from coterie.node.operations.cache_api import CACHE_OPERATIONS, remove
 from coterie.node.operations.jobs_api import JOB_OPERATIONS
@@ -62,7 +62,10 @@ def feature_paths(endpoints: Endpoints, feed: EventFeed) -> list[HttpPath]:
     }
     audit = partial(log_act, service.node_id)
     changes = STATE_OPERATIONS | TASK_OPERATIONS | JOB_OPERATIONS
-    changes |= {name: Operation(Role.OPERATE, partial(_operate, name), json.loads, refusal_document) for name in actor_routes.CHANGES}
+    changes |= {
+        name: Operation(Role.OPERATE, partial(_operate, name), json.loads, refusal_document)
+        for name in (*actor_routes.CHANGES, *record_routes.ROUTES)
+    }
     return [
         HttpPath("/maps", Role.READ, reads.maps),
         HttpPath("/map", Role.READ, reads.map),

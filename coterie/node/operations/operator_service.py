@@ -1,4 +1,4 @@
-"""The actor that runs operators' requests for the application's actors.
+"""The actor that runs operators' requests for actors and failing records.
 
 `actor_routes` has the steps of each request. They only read the shared state and send commands to it, so any node can run them.
 """
@@ -13,6 +13,7 @@ from coterie.actors.messages.requests import Operate
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture
 from coterie.actors.runtime.procedures import Procedures
 from coterie.node.operations.actor_routes import Archive, operate
+from coterie.node.operations.record_routes import ROUTES, RecordRoutes
 from coterie.state.messages import StateCommand, StateRead
 
 
@@ -34,15 +35,22 @@ class OperatorService(Actor[Operate]):
         state: Callable[[StateCommand | StateRead], LightFuture],
         on_crash: Callable[[Crash], None] | None = None,
         archive: Archive | None = None,
+        *,
+        records: RecordRoutes,
     ) -> None:
         super().__init__(node, on_crash)
         self._letter_topic = letter_topic
         self._state = state
         self._archive = archive
+        self._records = records
         self._procedures = Procedures(self.when_done)
 
     def on_receive(self, message: Operate) -> object:
-        self._procedures.start(operate(self.node, self._letter_topic, self._state, message, self._archive), self.reply_to or LightFuture())
+        if message.route in ROUTES:
+            procedure = self._records.operate(message)
+        else:
+            procedure = operate(self.node, self._letter_topic, self._state, message, self._archive)
+        self._procedures.start(procedure, self.reply_to or LightFuture())
         return LATER
 
     def flush(self) -> None:

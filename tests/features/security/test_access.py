@@ -97,6 +97,8 @@ HTTP = {
     "POST /publish": OPERATE,
     "POST /apply": OPERATE,
     "POST /requeue": OPERATE,
+    "POST /retry-records": OPERATE,
+    "POST /skip-record": OPERATE,
     "GET /backup": ADMIN,
     "POST /join": ADMIN,
     "POST /leave": ADMIN,

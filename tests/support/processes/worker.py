@@ -131,6 +131,7 @@ class Worker:
         self.recorder: Recorder = recorder._actor_weakref()  # type: ignore[assignment]
         self.tracer = self.recorder.tracer = trace_to_files(self.config.node_id)
         self.recorder.poison = settings.get("poison", "")
+        self.recorder.strict = "repl_attempts" not in settings["config"]  # A test that limits the attempts expects dead letters.
         if settings.get("handler", True):
             self.cluster.ask(RegisterHandler(recorder))
         self.loads: dict[str, Load] = {}
