@@ -27,6 +27,8 @@ COMMANDS = [b"%d" % number for number in range(1, 9)]  # the data of the session
 class Sum(HandlerActor):
     """Adds up the commands, and fails on the record `bad`."""
 
+    strict = False
+
     def __init__(self) -> None:
         super().__init__()
         self.total = 0

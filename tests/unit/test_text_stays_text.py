@@ -25,7 +25,7 @@ def node():
     with LocalCluster(1, repl_attempts=1) as cluster:
         node = cluster["n1"]
 
-        @node.on("t*", each="node", name="fails on t*")
+        @node.on("t*", each="node", name="fails on t*", strict=False)
         def fails(data: bytes):
             raise ValueError("bad" + HOSTILE)
 
@@ -97,7 +97,7 @@ def test_the_log_has_no_forged_lines_and_no_payloads_with_any_formatter(caplog, 
     addresses = dict.fromkeys(("raft_addr", "mem_bind", "mgmt_addr"), "127.0.0.1:0")
     cluster = Cluster(node_id="n1", bootstrap=True, data_dir=tmp_path, repl_attempts=1, **addresses)
 
-    @cluster.on("t*", each="node", name="fails on t*")
+    @cluster.on("t*", each="node", name="fails on t*", strict=False)
     def fails(data: bytes):
         raise ValueError("bad" + HOSTILE)
 

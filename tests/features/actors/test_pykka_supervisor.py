@@ -180,7 +180,7 @@ def test_a_parent_replaces_a_supervisor_that_has_failed(config: Config, tmp_path
 @pytest.mark.parametrize("each", ["node", "process", "cluster"])
 def test_an_actor_gets_typed_records_with_retries_and_dead_letters(node: SupervisorRef, config: Config, each: Any) -> None:
     seen, topic = list[Any](), f"orders.{each}"
-    registration = RegisterHandler(Billing.start(seen), topic, topics=f"{topic}*", type=Order, each=each)
+    registration = RegisterHandler(Billing.start(seen), topic, topics=f"{topic}*", type=Order, each=each, strict=False)
     if config.is_client and each == "node":
         with pytest.raises(InvalidRequest, match="is a client"):
             node.ask(registration)

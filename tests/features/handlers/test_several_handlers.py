@@ -157,6 +157,8 @@ class Unfinished(HandlerActor):
 class Concurrent(HandlerActor):
     """Fails like code that runs several tasks."""
 
+    strict = False
+
     def handle_sync(self, topic: str, data: bytes) -> None:
         raise ExceptionGroup("two tasks failed", [ValueError("a"), KeyError("b")])
 

@@ -260,6 +260,7 @@ class Shop:
     """Fails on one record, but only on the node that was started first."""
 
     started = itertools.count()
+    strict = False
 
     def __init__(self) -> None:
         self._fails = next(self.started) == 0

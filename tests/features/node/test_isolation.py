@@ -33,6 +33,8 @@ SHORT = 3.0  # seconds; enough to publish a record on a busy machine
 class Shop(HandlerActor):
     """Handles everything. Its state consists of commands."""
 
+    strict = False
+
     def __init__(self) -> None:
         super().__init__()
         self.records: list[tuple[str, bytes, int, dict[str, str] | None]] = []

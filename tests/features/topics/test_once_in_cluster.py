@@ -74,7 +74,7 @@ def test_a_node_that_gets_the_function_later_continues_where_the_cluster_is(clus
 def test_failures_count_once_and_a_requeued_record_is_handled_once(cluster):
     calls, broken = [], {1, 2}
 
-    @cluster.on("fragile", each="cluster", name="fragile")
+    @cluster.on("fragile", each="cluster", name="fragile", strict=False)
     def fragile(number: int) -> None:
         calls.append(number)
         if number in broken:

@@ -215,7 +215,7 @@ def test_a_record_on_which_all_nodes_fail_is_one_dead_letter(nodes: LocalCluster
     failed: set[int] = set()
     done: list[int] = []
 
-    @nodes.on(f"failing.{each}", each=each, name=each)
+    @nodes.on(f"failing.{each}", each=each, name=each, strict=False)
     def receive(number: int) -> None:
         if number == 1:
             failed.add(threading.get_ident())

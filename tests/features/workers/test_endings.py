@@ -257,7 +257,7 @@ def test_sys_exit_in_a_coroutine_leaves_the_applications_loop_running(settings):
             async def exiting_job():
                 await parse()
 
-            @cluster.on("exits", each="node", name="exiting_function on exits")
+            @cluster.on("exits", each="node", name="exiting_function on exits", strict=False)
             async def exiting_function(data: bytes):
                 await asyncio.create_task(parse()) if data == b"nested" else await parse()
 

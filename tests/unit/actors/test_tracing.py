@@ -77,6 +77,8 @@ def traces(later: Traces) -> Traces:
 
 
 class Handler(HandlerActor):
+    strict = False
+
     def __init__(self) -> None:
         super().__init__()
         self.seen: list[tuple[bytes, Any, dict[str, str] | None]] = []
