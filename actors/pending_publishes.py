@@ -25,7 +25,7 @@ from pykka._envelope import Envelope
 from pykka.messages import ProxyGetAttr
 
 from coterie.actors import sender
-from coterie.actors.errors import AccessDenied, CoterieError, Indeterminate, InvalidRequest, PayloadTooLarge, VersionMismatch
+from coterie.actors.errors import AccessDenied, CoterieError, IdConflict, Indeterminate, InvalidRequest, PayloadTooLarge, VersionMismatch
 from coterie.actors.host_process import forks
 from coterie.actors.host_process.contexts import restore
 from coterie.actors.messages import Publish, PublishMany, Request
@@ -38,7 +38,7 @@ RETRY_PAUSE: Final = 0.2  # Failed publishes are retried after this many seconds
 MAX_SENT: Final = 16_384  # At most this many records are sent and not yet answered.
 MAX_SENT_BYTES: Final = 32 << 20
 _LOG: Final = Log("coterie.handler")
-_PERMANENT: Final = (InvalidRequest, PayloadTooLarge, AccessDenied, VersionMismatch)
+_PERMANENT: Final = (InvalidRequest, IdConflict, PayloadTooLarge, AccessDenied, VersionMismatch)
 
 # This variable holds the collector of the running handler. Pass it on to any new context in which the handler's code continues.
 current: Final[ContextVar[TellCollector | None]] = ContextVar("coterie_told", default=None)

@@ -55,6 +55,7 @@ from coterie.maps import AsyncMap, Maps
 from coterie.operators import AsyncActorOperator
 from coterie.sdk.futures import AsyncStream, resolved
 from coterie.sdk.link import Link, R, child_role
+from coterie.sdk.record_ids import with_digest
 from coterie.sdk.shared.cache_client import CacheClient
 from coterie.service.base import ClusterBase
 from coterie.service.records import encode_many, encode_value, numbers_of_record, numbers_of_records
@@ -229,6 +230,8 @@ class AsyncCluster(AsyncNaming, ClusterBase):
             await self._registered()
         content, class_name = encode_value(data, topic, self._functions)
         await numbers_of_record(topic, data).acheck(lambda: self.ref, timeout)
+        if message_id is not None:
+            headers = with_digest(headers, data, content)
         return await self._ask(Publish(topic, content, acks, message_id, headers, timeout, class_name))
 
     async def broadcast(self, name: str, message: Any, *, timeout: Duration | None = None) -> None:

@@ -48,6 +48,7 @@ from coterie.durable.caller.naming import Naming
 from coterie.sdk.link import Link, first_call
 from coterie.sdk.link.connector import Connector
 from coterie.sdk.link.start import awaits_node
+from coterie.sdk.record_ids import with_digest
 from coterie.service.base import ClusterBase
 from coterie.service.records import encode_many, encode_value, numbers_of_record, numbers_of_records
 from coterie.service.supervisor import ClusterSupervisor, SupervisorRef
@@ -194,8 +195,8 @@ class Cluster(Naming, ClusterBase):
                 `quorum`: as soon as a quorum has the record on disk.
                 `leader`: as soon as the leader has the record on disk.
                 `all`: as soon as a quorum has the record on disk and the handlers of all live members have processed it.
-            message_id: An id that makes retries safe. If you publish again with the same id, there is no second record, and the call
-                returns the first answer.
+            message_id: An id that makes retries safe. If you publish the same data again with the same id, there is no second record,
+                and the call returns the first answer. With an id, `acks="leader"` waits for the quorum.
             headers: Headers that the handlers receive with the record.
             timeout: Maximum seconds to wait. None means `Config.request_timeout`.
 
@@ -205,12 +206,15 @@ class Cluster(Naming, ClusterBase):
 
         Raises:
             NoQuorum, Overloaded, PayloadTooLarge, InvalidRequest: The record was not published.
+            IdConflict: The topic has a record with this `message_id` and other data. This record was not published.
             Indeterminate: The record may or may not have been published. Retry only with the same `message_id`.
             NotDelivered: The record was published, but the handlers of some members have not processed it. Only with `acks="all"`.
         """
         content, class_name = encode_value(data, topic, self._functions)
         if (numbers := numbers_of_record(topic, data)).numbering:
             numbers.check(lambda: self.ref, timeout)
+        if message_id is not None:
+            headers = with_digest(headers, data, content)
         return self.__link(timeout).ask(Publish(topic, content, acks, message_id, headers, timeout, class_name))
 
     def broadcast(self, name: str, message: Any, *, timeout: Duration | None = None) -> None:

@@ -14,6 +14,7 @@ _MEANING: Final = 8  # The first bytes stand for the meaning.
 _SENDER: Final = 8  # The next bytes stand for the sender.
 ATTEMPT: Final = 4  # The last bytes tell the sender's attempts apart.
 MAX_SIZE: Final = _MEANING + _SENDER + ATTEMPT
+SIZES: Final = (_MEANING, MAX_SIZE)
 
 
 def call_digest(meaning: bytes, sender: str = "", attempt: bytes = b"") -> bytes:

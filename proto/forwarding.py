@@ -38,6 +38,8 @@ _TOLD: Final = 4
 _QUESTION: Final = b"\x02"  # the format byte of a question
 
 Duplicates = dict[int, tuple[int, int]]  # {position in the batch: (seq, index) of the earlier record with the same message id}
+# A duplicate has this in place of the index if its digest conflicts with the earlier record's. 0.11.0 sends no digests, so never gets it.
+CONFLICT: Final = 0
 
 
 class Forward(NamedTuple):

@@ -5,6 +5,7 @@ A Raft entry contains all records that were published together, as msgpack with 
     entry  = [1, batch...]                      1 is the version of the format
            | [2, log time, batch...]            log time: milliseconds, see `actors/replication/message_ids.py`
            | [4, log time | nil, batch...]      with commands for the shared state, which earlier versions would give to the application
+           | [15, log time, batch...]           like 2 or 4, and the cluster remembers the digests of its message ids
     batch  = [topic, time, [record...]]         time: milliseconds since the epoch when the batch was created
     record = data | [data, message id | nil, headers | nil]
 
@@ -15,6 +16,7 @@ So the limits below are part of the format, and not settings.
 
 from __future__ import annotations
 
+import contextlib
 import struct
 from collections.abc import Iterator, Sequence
 from itertools import chain
@@ -23,8 +25,9 @@ from typing import Any, Final, Literal, NamedTuple
 
 import msgpack
 
+from coterie.proto import call_digests
 from coterie.proto.errors import WireError, brief
-from coterie.proto.formats import FORMAT_2, FORMAT_3, FORMAT_4
+from coterie.proto.formats import FORMAT_2, FORMAT_3, FORMAT_4, FORMAT_15
 
 RESERVED_TOPICS: Final = ("coterie.commands", "coterie.state")  # the channels of `command`
 MAX_NAME: Final = 255  # bytes of UTF-8 in a topic, and in a message id
@@ -55,6 +58,9 @@ CALLER_HEADER: Final = "\x1foa"  # the JSON of the `Sender`, if that is an actor
 # The JSON of an actor's message or reply with type tags. It is "" if the data of a reply already is that JSON. 0.11.0 doesn't hide it.
 EXACT_HEADER: Final = "coterie-exact"
 UNSET_HEADER: Final = "coterie-unset"  # This header names the unset fields of the models in a message. 0.11.0 doesn't hide it.
+# A record with a message id has its `call_digests` digest here, in hex. 0.11.0 hides this name, and reads it only in a timer's message.
+DIGEST_HEADER: Final = PLAN_HEADER
+_UNHEARD: Final = "!"  # This follows the digest if no caller can get an error, so that a conflict must become a dead letter.
 _OF_HISTORY: Final = (MESSAGE_ID_HEADER, PROCESS_HEADER, CALLER_HEADER)
 _OF_TICKS: Final = (REACHED_HEADER, SHIFT_HEADER, CRON_HEADER, PLAN_HEADER, UNPLANNED_HEADER, RUNG_HEADER)
 HIDDEN_HEADERS: Final = frozenset(
@@ -65,7 +71,7 @@ IDENTITY_HEADER: Final = "dead-letter-identity"  # of an actor's message that ru
 EntryKind = Literal["batch", "roster", "topics", "unknown"]
 Record = Any  # bytes, or [bytes, str | None, dict[str, str] | None]
 
-_READABLE: Final = f"this version can read batches of the formats 1, {FORMAT_2} and {FORMAT_4}"
+_READABLE: Final = f"this version can read batches of the formats 1, {FORMAT_2}, {FORMAT_4} and {FORMAT_15}"
 _ONE_BATCH: Final = bytes((0x92, 1))  # how an entry of format 1 with one batch begins
 _ARRAY16: Final = struct.Struct(">BHB")
 _PLAIN: Final = {bytes}
@@ -115,6 +121,32 @@ def visible(headers: dict[str, str] | None) -> dict[str, str] | None:
     return {name: value for name, value in headers.items() if name not in HIDDEN_HEADERS}
 
 
+def digest_header(digest: bytes, is_unheard: bool = False) -> dict[str, str]:
+    """Return the header that says what a record's message id stands for."""
+    return {DIGEST_HEADER: digest.hex() + _UNHEARD * is_unheard}
+
+
+def digest_in(headers: dict[str, str] | None) -> bytes:
+    """Return the digest of a record with a message id. An invalid one is `UNKNOWN`."""
+    if not headers or DIGEST_HEADER not in headers:
+        return call_digests.UNKNOWN
+    try:
+        digest = bytes.fromhex(headers[DIGEST_HEADER].removesuffix(_UNHEARD))
+    except ValueError:
+        return call_digests.UNKNOWN
+    return digest if len(digest) in call_digests.SIZES else call_digests.UNKNOWN
+
+
+def is_unheard(headers: dict[str, str]) -> bool:
+    """Return whether the conflict of a record with a digest must become a dead letter."""
+    return headers[DIGEST_HEADER].endswith(_UNHEARD)
+
+
+def has_digests(batch: Batch) -> bool:
+    """Return whether a record has a message id with a digest."""
+    return not batch.plain and any(each.__class__ is not bytes and each[1] and DIGEST_HEADER in (each[2] or ()) for each in batch.records)
+
+
 def has_ids(records: Sequence[Record]) -> bool:
     """Return whether a record has a message id."""
     kinds = set(map(type, records))
@@ -135,7 +167,19 @@ def kind_of(data: bytes) -> EntryKind:
 
 def is_shared(data: bytes) -> bool:
     """Return whether an entry has commands for the shared state."""
-    return kind_of(data) == "batch" and data[1 if data[0] <= 0x9F else 3 : 4][:1] == bytes((FORMAT_4,))
+    if keeps_digests(data):
+        with contextlib.suppress(WireError):  # Every node skips an invalid entry.
+            return any(batch.topic == RESERVED_TOPICS[1] for batch in decode_timed(data)[1])
+    return _has_format(data, FORMAT_4)
+
+
+def keeps_digests(data: bytes) -> bool:
+    """Return whether the cluster remembers the digests of an entry's message ids."""
+    return _has_format(data, FORMAT_15)
+
+
+def _has_format(data: bytes, form: int) -> bool:
+    return kind_of(data) == "batch" and data[1 if data[0] <= 0x9F else 3 : 4][:1] == bytes((form,))
 
 
 def encode_batch(topic: str, time: int, records: list[Record]) -> Batch:
@@ -148,15 +192,16 @@ def encode_batch(topic: str, time: int, records: list[Record]) -> Batch:
     return Batch(topic, time, records, data, not has_ids(records))
 
 
-def encode_entry(batches: Sequence[bytes], log_time: int | None = None, shared: bool = False) -> bytes:
+def encode_entry(batches: Sequence[bytes], log_time: int | None = None, shared: bool = False, digests: bool = False) -> bytes:
     """Encode a Raft entry from 1 to 65,533 encoded batches.
 
     Args:
         log_time: If None, the entry has format 1, unless `shared` is set.
         shared: Whether a batch has commands for the shared state.
+        digests: Whether the entry has format 15, which needs a `log_time`.
     """
     timed = log_time is not None or shared
-    length, form = len(batches) + 1 + timed, FORMAT_4 if shared else FORMAT_2 if timed else 1
+    length, form = len(batches) + 1 + timed, FORMAT_15 if digests else FORMAT_4 if shared else FORMAT_2 if timed else 1
     head = bytes((0x90 | length, form)) if length < 16 else _ARRAY16.pack(0xDC, length, form)
     return head + (msgpack.packb(log_time) if timed else b"") + b"".join(batches)
 
@@ -185,7 +230,7 @@ def decode_patiently(data: bytes) -> tuple[int | None, list[Batch]]:
         form = head.unpack() if length else None
         if form.__class__ is not int or form < 1:
             raise WireError(f"record batch: format {brief(form, 40)}; {_READABLE}")
-        if form > FORMAT_2 and form != FORMAT_4:
+        if form > FORMAT_2 and form not in (FORMAT_4, FORMAT_15):
             raise UnknownFormat(f"format {form}; {_READABLE}")
         timed = form >= FORMAT_2
         if length < 2 + timed:

@@ -14,6 +14,7 @@ A snapshot contains the replicated state up to a log entry, as a sequence of fra
     10 rules  [10, document]                                     the retention rules; only after the first topic command (`topic_command`)
     11, 12    as 7 and 8                                         the shared state, if there is one
     13 rows   [13, block]                                        its rows (`state_rows`), after the topics and kind 11, before the batches
+    14 ids    as 9                                               a block in which some ids have digests, since format 15
 
 Read all frames before you use any of them, because only the last frame proves that the snapshot is complete.
 """
@@ -30,6 +31,7 @@ from coterie.proto.packing import pack
 
 MAGIC: Final = b"coterie snapshot\x01\n"
 HEAD, TOPIC, BATCH, IDS, ROSTER, END, STATE, BLOCK, ID_BLOCK, RETENTION, SHARED_STATE, SHARED_BLOCK, SHARED_ROWS = range(1, 14)
+DIGEST_BLOCK: Final = 14
 MAX_IDS: Final = 1024  # message ids in one frame
 
 _FORMAT: Final = FileFormat(
@@ -47,6 +49,7 @@ _FORMAT: Final = FileFormat(
         STATE: (int, int, int, int),
         BLOCK: (bytes,),
         ID_BLOCK: (int, int, int, bytes),
+        DIGEST_BLOCK: (int, int, int, bytes),
         RETENTION: (bytes,),
         SHARED_STATE: (int, int, int, int),
         SHARED_BLOCK: (bytes,),

@@ -27,6 +27,9 @@ from coterie.proto.record_batch import time_of
 
 MAX_TOPIC_BYTES: Final = 255
 MAX_MESSAGE_ID_BYTES: Final = 0xFFFF
+ID_BYTES: Final = 32  # Each row of an `IdBlock` has this size. That of an id has 16 bytes for its key, 8 for the seq, and 8 for the index.
+# The row of a digest has the digest's size at this place. In the row of an id, the byte is the highest of the Raft index, and so is 0.
+DIGEST_SIZE_AT: Final = 24
 MOST_TRIMMED: Final = 8192  # One write can remove at most this many batches.
 MOST_TRIMMED_BYTES: Final = 64 << 20
 UNBOUNDED: Final = (1 << 64) - 1
@@ -121,13 +124,22 @@ class IdBlock(NamedTuple):
     Attributes:
         generation: The number of the generation. All its ids are forgotten together.
         since, until: The log time of the first and the last id.
-        rows: 32 bytes for each id.
+        rows: 32 bytes for each id. From format 15 on, the row of an id may be followed by one with its digest.
     """
 
     generation: int
     since: int
     until: int
     rows: bytes
+
+    @property
+    def ids(self) -> int:
+        """The number of ids."""
+        return self.rows[DIGEST_SIZE_AT::ID_BYTES].count(0)
+
+    @property
+    def has_digests(self) -> bool:
+        return self.ids * ID_BYTES != len(self.rows)
 
 
 @attrs.define(frozen=True)

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 import msgpack
 
-from coterie.actors.buffer.contract import IdBlock, KnownMessageId, StateHead, StoredBatch, TopicState
+from coterie.actors.buffer.contract import ID_BYTES, IdBlock, KnownMessageId, StateHead, StoredBatch, TopicState
 
 _VERSION: Final = 1
 ID_VERSION: Final = 2  # A block of message ids has this version. In version 1, a record contains a single message id.
@@ -32,7 +32,6 @@ _BLOCK_KEY = struct.Struct(">QI")  # A block's key holds the index of the last c
 _APPLIED = struct.Struct(">BQQ")  # The row of the applied entry holds the version, the Raft index and the term.
 _REACHED = struct.Struct(">QB")  # Each entry holds a topic's next seq and the length of its name, followed by the name.
 
-ID_BYTES: Final = 32  # Each id in a block takes this many bytes: 16 for the digest, 8 for the seq, and 8 for the Raft index.
 
 KEY_APPLIED: Final = b"applied"
 KEY_ROSTER: Final = b"roster"

@@ -92,7 +92,7 @@ from coterie.actors.disk.lmdb_store import LmdbStore
 from coterie.actors.disk.removal import remove_what_fits
 from coterie.actors.errors import DiskFull
 from coterie.proto.command import COMMANDS_TOPIC, STATE_TOPIC
-from coterie.proto.formats import FORMAT_2, FORMAT_3, FORMAT_4, NEWEST_FORMAT
+from coterie.proto.formats import FORMAT_2, FORMAT_3, FORMAT_4, FORMAT_15, NEWEST_FORMAT
 
 if TYPE_CHECKING:
     from coterie.actors.disk.lmdb_env import Database, Transaction
@@ -682,6 +682,8 @@ class _Writer:
         blocks = remembered_blocks(change)
         if blocks and not self._mirror.id_blocks:
             buffer._environment.raise_format(transaction, FORMAT_2)
+        if any(block.has_digests for block in blocks):  # 0.11.0 would count the digests as ids, and so forget ids too soon.
+            buffer._environment.raise_format(transaction, FORMAT_15)
         for order, block in enumerate(blocks, first):
             key = order_key(order)
             transaction.put(key, seal(key, pack_id_block(block)), db=buffer._dedupe, append=True)

@@ -10,6 +10,7 @@ from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 from coterie.actors.buffer.contract import (
+    ID_BYTES,
     IdBlock,
     KnownMessageId,
     ReplicationBuffer,
@@ -17,7 +18,6 @@ from coterie.actors.buffer.contract import (
     StoredBatch,
 )
 from coterie.actors.buffer.erasures import same_but_erased
-from coterie.actors.buffer.format import ID_BYTES
 from coterie.actors.errors import StorageError
 from coterie.proto.command import CHANNELS, COMMANDS_TOPIC, STATE_TOPIC
 from coterie.proto.command_state import decode_block
@@ -27,6 +27,7 @@ from coterie.proto.roster import decode_document
 from coterie.proto.snapshot import (
     BATCH,
     BLOCK,
+    DIGEST_BLOCK,
     HEAD,
     ID_BLOCK,
     IDS,
@@ -67,7 +68,7 @@ class Content(NamedTuple):
     @property
     def message_ids(self) -> int:
         """The number of remembered message ids."""
-        return len(self.ids) + sum(len(block.rows) // ID_BYTES for block in self.id_blocks)
+        return len(self.ids) + sum(block.ids for block in self.id_blocks)
 
 
 class BatchRun(NamedTuple):
@@ -123,7 +124,7 @@ class SnapshotCheck:
             self._rows.take(values[0])
         elif kind == IDS:
             self._ids += [_remembered(values_of_one) for values_of_one in values[0]]
-        elif kind == ID_BLOCK:
+        elif kind in (ID_BLOCK, DIGEST_BLOCK):
             self._id_blocks.append(_checked_ids(IdBlock(*values), self._id_blocks))
         elif kind in _DOCUMENTS:
             self._documents[kind] = values[0]

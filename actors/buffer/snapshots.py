@@ -56,6 +56,7 @@ from coterie.proto.frames import encode_frame, encode_frames
 from coterie.proto.roster import decode_document, encode_document
 from coterie.proto.snapshot import (
     BATCH,
+    DIGEST_BLOCK,
     END,
     HEAD,
     ID_BLOCK,
@@ -316,7 +317,7 @@ def _last_frames(frozen: Frozen) -> Iterator[bytes]:
     for at in range(0, len(state.dedupe), MAX_IDS):
         yield encode_frame(IDS, [list(remembered) for remembered in state.dedupe[at : at + MAX_IDS]])
     for block_of_ids in state.id_blocks:
-        yield encode_frame(ID_BLOCK, *block_of_ids)
+        yield encode_frame(DIGEST_BLOCK if block_of_ids.has_digests else ID_BLOCK, *block_of_ids)
     if state.roster is not None:
         yield encode_frame(ROSTER, state.roster)
     if state.retention is not None:

@@ -25,7 +25,7 @@ from coterie.actors.messages import DeadLetter, DeadLettered, Failing, Publish
 from coterie.actors.runtime import LightFuture, WhenDone
 from coterie.actors.runtime.durations import brief_duration
 from coterie.proto import warning_kinds
-from coterie.proto.dead_letter import PREFIX, letter_headers
+from coterie.proto.dead_letter import MAILBOX, PREFIX, letter_headers
 from coterie.proto.record_batch import CLASS_HEADER, Record, content_of
 from coterie.proto.status_warnings import StatusWarning
 from coterie.transport.logs import Log
@@ -92,6 +92,8 @@ def requeued(letter: DeadLetter, class_name: str = "") -> Publish:
     """
     message_id = f"{PREFIX}requeued-{letter.letter}"
     own = {REQUEUED: str(letter.letter), **({FOR_HANDLER: letter.handler} if letter.handler else {})}
+    if not (letter.seq or letter.topic.startswith(MAILBOX)):
+        own = {}  # The record was never published, so all handlers must get it, and they skip the requeued records of others.
     return Publish(letter.topic, letter.data, message_id=message_id, headers={**letter.headers, **own}, class_name=class_name)
 
 

@@ -45,10 +45,12 @@ from coterie.actors.raft.messages import RaftReport
 from coterie.actors.runtime import arguments
 from coterie.actors.runtime.durations import seconds
 from coterie.proto import cluster_json
+from coterie.proto.call_digests import call_digest
 from coterie.proto.errors import WireError
 from coterie.proto.generated import client_pb2 as client
 from coterie.proto.generated import cluster_pb2 as cluster
 from coterie.proto.generated import node_pb2 as node
+from coterie.proto.record_batch import digest_header
 from coterie.proto.shown_arguments import arguments_document
 from coterie.proto.untrusted import dump_json, encode_base64, json_type, shown
 from coterie.transport.addresses import parse_address
@@ -118,12 +120,13 @@ def to_message(request: Message) -> Any:
         case cluster.AppSyncRequest():
             return Publish(check_topic(request.topic), request.data)
         case client.PublishRequest():
+            digest = digest_header(call_digest(request.data)) if request.message_id else {}
             return Publish(
                 check_topic(request.topic),
                 request.data,
                 acks=_check_acks(request.acks),
                 message_id=request.message_id or None,
-                headers=dict(request.headers) or None,
+                headers=dict(request.headers) | digest or None,
             )
         case client.ApplyRequest():  # The node checks the session and the number.
             number = request.number if request.HasField("number") else None

@@ -76,12 +76,14 @@ class Publish(Request["Published"]):
             handler would wait for itself.
         message_id: If you retry with the same id on the same topic, the record is published only once, and you get the first `seq`. The
             cluster remembers an id for at least a minute, so a retry after more than 60 s may publish the record twice.
+            With an id, "leader" waits for the quorum.
         timeout: Seconds to wait for the answer. None: `Config.request_timeout`.
         class_name: The class of the value that `data` encodes, which coterie sets.
         told: The id of a handler's `tell`, which coterie sets.
 
     Raises:
         NoQuorum, Overloaded: The record was not published.
+        IdConflict: The topic has a record with this `message_id` and other data. This record was not published.
         Indeterminate: The outcome is unknown.
         NotDelivered: The record was published, but not all members have acknowledged it. Only with acks="all".
     """

@@ -17,6 +17,7 @@ from coterie.actors.errors import (
     late_error,
 )
 from coterie.actors.messages import Acks, Published, PublishedMany
+from coterie.actors.replication.conflicts import conflict_error
 from coterie.actors.replication.publish_checks import (
     record_size,
 )
@@ -24,7 +25,7 @@ from coterie.actors.replication.publish_run import RunReply
 from coterie.actors.replication.publish_statistics import PublishStatistics
 from coterie.actors.runtime import LightFuture
 from coterie.proto.command import CHANNELS
-from coterie.proto.forwarding import Duplicates, encode_answer
+from coterie.proto.forwarding import CONFLICT, Duplicates, encode_answer
 from coterie.proto.record_batch import Record
 
 
@@ -164,7 +165,10 @@ class Chunk:
         lost = 0
         if duplicates:
             for reply, (known, entry) in zip(replies, place.each(), strict=True):
-                lost += not _resolve(reply, Published(topic, known, entry))
+                if entry == CONFLICT:
+                    self._refuse(reply, known)
+                else:
+                    lost += not _resolve(reply, Published(topic, known, entry))
         else:
             for reply in replies:  # This loop runs for every record, so it is written for speed.
                 if reply is not None:
@@ -212,7 +216,17 @@ class Chunk:
         self._end(place.count, NotDelivered(why))
         replies, self.replies = self.replies, []
         for reply, (seq, index) in zip(replies, place.each(), strict=True):
-            _fail(reply, not_delivered(self.topic, seq, seq, index, missing, why))
+            if index == CONFLICT:
+                self._refuse(reply, seq)
+            else:
+                _fail(reply, not_delivered(self.topic, seq, seq, index, missing, why))
+
+    def _refuse(self, reply: LightFuture | None, first_seq: int) -> None:
+        """Tell a caller that its message id stands for the record `first_seq`."""
+        error = conflict_error(self.topic, first_seq)
+        _fail(reply, error)
+        if reply is None and self.statistics is not None:
+            self.statistics.unheard(1, error)
 
     def _end(self, count: int, error: CoterieError | None = None) -> None:
         self.settled = True

@@ -10,7 +10,7 @@ from coterie.actors.buffer.messages import NewBatch
 from coterie.actors.errors import StorageError
 from coterie.proto.errors import WireError
 from coterie.proto.raft_messages import COMMAND, LogEntry
-from coterie.proto.record_batch import Batch, UnknownFormat, decode_batch, decode_timed, kind_of
+from coterie.proto.record_batch import Batch, UnknownFormat, decode_batch, decode_timed, keeps_digests, kind_of
 from coterie.proto.roster import RosterCommand, UnknownOp, decode_command
 from coterie.proto.topic_command import TopicCommand, decode_topics
 from coterie.transport.logs import Log
@@ -23,6 +23,7 @@ class EntryContent(NamedTuple):
     command: RosterCommand | None = None
     log_time: int | None = None
     topics: TopicCommand | None = None
+    keeps_digests: bool = False
 
 
 NOTHING: Final = EntryContent([])
@@ -50,7 +51,7 @@ class EntryReader:
         try:
             if kind == "batch":
                 log_time, batches = decode_timed(entry.data)
-                return EntryContent(batches, None, log_time)
+                return EntryContent(batches, None, log_time, None, log_time is not None and keeps_digests(entry.data))
             if kind == "roster":
                 return EntryContent([], decode_command(entry.data))
             if kind == "topics":

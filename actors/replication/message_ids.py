@@ -9,10 +9,11 @@ import struct
 from collections import deque
 from collections.abc import Iterable
 from hashlib import blake2b
-from typing import Final
+from typing import Final, NamedTuple
 
-from coterie.actors.buffer.contract import IdBlock
+from coterie.actors.buffer.contract import DIGEST_SIZE_AT, ID_BYTES, IdBlock
 from coterie.actors.errors import Overloaded
+from coterie.proto.call_digests import UNKNOWN
 
 DEDUPE_WINDOW: Final = 65_536  # Format 1 remembers this many message ids.
 
@@ -29,19 +30,31 @@ def dedupe_key(topic: str, message_id: str) -> bytes:
 # Message ids are remembered for at least this time, in milliseconds of log time, and at least this many of them.
 MIN_REMEMBERED_MS: Final = 60_000
 MIN_REMEMBERED_IDS: Final = 65_536
-MAX_REMEMBERED_IDS: Final = 1 << 23  # Above this number of remembered ids, which take about 320 MB, publishes with an id are refused.
+MAX_REMEMBERED_IDS: Final = 1 << 23  # Above this number of remembered ids, which take 320 to 640 MB, publishes with an id are refused.
 GENERATIONS_PER_WINDOW: Final = 4  # Each generation spans at least a quarter of MIN_REMEMBERED_MS and of MIN_REMEMBERED_IDS.
 CHUNKS: Final = 1 << 14  # The hash table of a generation has this many buckets.
 
 
 _ROW = struct.Struct(">16sQQ")  # A row holds the digest of topic and id, the seq, and the Raft index.
-ROW_BYTES: Final = _ROW.size
+# The row of a call's digest follows that of its id. It begins with the same two bytes, so both get into one bucket, in this order.
+# It counts as no id, so digests never change which ids are remembered.
+_CALL_ROW = struct.Struct(">2s22sB7x")
+ROW_BYTES: Final = ID_BYTES
 _PLACE = struct.Struct(">QQ")
 
 
 def digest_of(key: bytes) -> bytes:
     """Return the digest of a `dedupe_key`."""
     return blake2b(key, digest_size=16).digest()
+
+
+class FirstUse(NamedTuple):
+    """The record that has first used a message id."""
+
+    seq: int
+    # This field holds the Raft index. It hides `tuple.index()`, which no caller needs.
+    index: int  # type: ignore[assignment]
+    call: bytes = UNKNOWN  # This is the digest of the publish. See `call_digests`.
 
 
 class _Generation:
@@ -58,12 +71,13 @@ class _Generation:
         self.count = 0
         self.chunks = [b""] * CHUNKS
 
-    def add(self, rows: bytes, until: int) -> None:
+    def add(self, block: IdBlock) -> None:
         chunks = self.chunks
+        rows = block.rows
         for at in range(0, len(rows), ROW_BYTES):
             chunks[(rows[at] << 8 | rows[at + 1]) % CHUNKS] += rows[at : at + ROW_BYTES]
-        self.count += len(rows) // ROW_BYTES
-        self.until = until
+        self.count += block.ids
+        self.until = block.until
 
 
 class MessageIds:
@@ -80,11 +94,13 @@ class MessageIds:
     def __init__(self, blocks: Iterable[IdBlock] = ()) -> None:
         self._generations: deque[_Generation] = deque()
         self.count = 0
+        self.has_digests = False  # This is true once a digest has been remembered, which proves that format 15 has begun.
         for block in blocks:
             if not self._generations or self._generations[-1].number != block.generation:
                 self._generations.append(_Generation(block.generation, block.since))
-            self._generations[-1].add(block.rows, block.until)
-            self.count += len(block.rows) // ROW_BYTES
+            self._generations[-1].add(block)
+            self.count += block.ids
+            self.has_digests |= block.has_digests
 
     @property
     def time(self) -> int:
@@ -108,8 +124,8 @@ class MessageIds:
                 reason="too_many_message_ids",
             )
 
-    def find(self, digest: bytes) -> tuple[int, int] | None:
-        """Return the (seq, Raft index) of the record with this id, or None if unknown."""
+    def find(self, digest: bytes) -> FirstUse | None:
+        """Return the record with this id, or None if unknown."""
         at = (digest[0] << 8 | digest[1]) % CHUNKS
         for generation in reversed(self._generations):
             chunk = generation.chunks[at]
@@ -118,16 +134,23 @@ class MessageIds:
                 found = chunk.find(digest, found + 1)  # This match spans two fields, so the search continues.
             if found >= 0:
                 seq, index = _PLACE.unpack_from(chunk, found + 16)
-                return seq, index
+                following = chunk[found + ROW_BYTES : found + 2 * ROW_BYTES]
+                return FirstUse(seq, index, following[2 : 2 + following[DIGEST_SIZE_AT]] if following else UNKNOWN)
         return None
 
-    def remember(self, time: int, index: int, fresh: Iterable[tuple[bytes, int]]) -> IdBlock:
-        """Remember new ids from the entry `index`, and return the block to store.
+    def remember(self, time: int, fresh: Iterable[tuple[bytes, FirstUse]]) -> IdBlock:
+        """Remember new ids, and return the block to store.
 
         Args:
-            fresh: At least one (digest, seq).
+            fresh: At least one digest of an id, with its record.
         """
-        return self._add(time, b"".join([_ROW.pack(digest, seq, index) for digest, seq in fresh]))
+        rows = []
+        for digest, (seq, index, call) in fresh:
+            rows.append(_ROW.pack(digest, seq, index))
+            if call:
+                rows.append(_CALL_ROW.pack(digest[:2], call, len(call)))
+                self.has_digests = True
+        return self._add(time, b"".join(rows))
 
     def take_over(self, time: int, window: Iterable[tuple[bytes, tuple[int, int]]]) -> IdBlock:
         """Remember the ids of format 1, and return the block to store.
@@ -146,11 +169,12 @@ class MessageIds:
         ):
             last = _Generation(last.number + 1 if last is not None else 1, time)
             generations.append(last)
-        last.add(rows, time)
-        self.count += len(rows) // ROW_BYTES
+        block = IdBlock(last.number, time, time, rows)
+        last.add(block)
+        self.count += block.ids
         while time - generations[0].until > self.min_ms and self.count - generations[0].count >= self.min_ids:
             self.count -= generations.popleft().count
-        return IdBlock(last.number, time, time, rows)
+        return block
 
 
 class LogClock:

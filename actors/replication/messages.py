@@ -305,6 +305,11 @@ class Topology:
         return frozenset([name for name, newest in self.reads.items() if newest < form])
 
     @property
+    def unknown_servers(self) -> frozenset[str]:
+        """The servers whose version gossip doesn't tell, because they are away."""
+        return self.servers - self.makes.keys()
+
+    @property
     def fast_quorum(self) -> list[str]:
         """The voters with fast disks, if they form a quorum and so keep commits fast."""
         fast = [voter.id for voter in self.voters if voter.id in self.fast]

@@ -28,7 +28,7 @@ from coterie.actors.replication.state_machine import StateMachine
 from coterie.actors.runtime import Ref
 from coterie.actors.tracing import TRACING
 from coterie.proto.command import CHANNELS, STATE_TOPIC
-from coterie.proto.record_batch import MAX_RECORDS, Batch, encode_batch, encode_entry
+from coterie.proto.record_batch import MAX_RECORDS, Batch, encode_batch, encode_entry, has_digests
 
 # A forwarded batch gets this many extra seconds to commit, since its follower watches the callers' deadlines.
 FORWARD_PATIENCE: Final = 30.0
@@ -49,16 +49,18 @@ class Proposal:
         batches: One batch for each topic.
         chunks: The chunks that each batch was made of.
         log_time: None if no record has a message id or headers.
+        keeps_digests: Whether the entry has format 15.
         spans: The trace spans of the entry. None if it is not traced.
     """
 
-    __slots__ = ("batches", "began", "chunks", "log_time", "spans")
+    __slots__ = ("batches", "began", "chunks", "keeps_digests", "log_time", "spans")
 
     def __init__(self, began: float) -> None:
         self.began = began
         self.batches: list[Batch] = []
         self.chunks: list[list[Chunk]] = []
         self.log_time: int | None = None
+        self.keeps_digests = False
         self.spans: EntrySpans | None = None
 
     def all_chunks(self) -> list[Chunk]:
@@ -85,6 +87,7 @@ class Proposer:
         proposals: The entries without an outcome, oldest first.
         wake_at: When to call `propose` again at the latest.
         alone: Whether this node is the only server of its cluster.
+        all_read_digests: Whether all members are known to read format 15.
     """
 
     def __init__(
@@ -106,6 +109,7 @@ class Proposer:
         self._expected, self._expected_until = 0, 0.0  # `_gathers_state` waits for this many state commands, until this time.
         self.wake_at: float | None = None
         self.alone = False
+        self.all_read_digests = False
         self._skipped_in = 0  # This is the last term that this node has begun with a `SkipTo`.
 
     def propose(self, term: int, idle: bool) -> bool:
@@ -131,8 +135,9 @@ class Proposer:
             self.proposals[proposal] = None
             if not all(batch.plain for batch in proposal.batches):
                 proposal.log_time = self._log_time(proposal.began, term)
+                proposal.keeps_digests = self._keeps_digests(proposal.batches)
             shared = any(batch.topic == STATE_TOPIC for batch in proposal.batches)
-            data = encode_entry([batch.data for batch in proposal.batches], proposal.log_time, shared)
+            data = encode_entry([batch.data for batch in proposal.batches], proposal.log_time, shared, proposal.keeps_digests)
             wants_append, extensions = any(chunk.acks == "leader" for chunks in proposal.chunks for chunk in chunks), None
             if TRACING.on:
                 proposal.spans = spans.entry(self._node, proposal.batches, proposal.chunks, term)
@@ -150,9 +155,14 @@ class Proposer:
 
     def propose_entry(self, message: ProposeEntry) -> None:
         """Pass an entry to Raft. Its sender learns the outcome from the log."""
-        batches = [encode_batch(topic, int(time.time() * 1000), records).data for topic, records in message.records.items()]
+        batches = [encode_batch(topic, int(time.time() * 1000), records) for topic, records in message.records.items()]
         log_time = self._log_time(time.monotonic(), message.term)
-        self._raft.send(Propose(encode_entry(batches, log_time, shared=True), message, term=message.term))
+        data = encode_entry([batch.data for batch in batches], log_time, shared=True, digests=self._keeps_digests(batches))
+        self._raft.send(Propose(data, message, term=message.term))
+
+    def _keeps_digests(self, batches: list[Batch]) -> bool:
+        """Return whether an entry needs format 15, and may have it."""
+        return (self.all_read_digests or self._machine.ids.has_digests) and any(map(has_digests, batches))
 
     def _gathers_state(self) -> bool:
         """Return whether only a few state commands wait, and more are likely to follow.

@@ -15,7 +15,7 @@ from coterie.actors.messages import Acks, Apply, Publish
 from coterie.actors.runtime.durations import LONGEST
 from coterie.proto.command import CHANNELS, MAX_NUMBER
 from coterie.proto.errors import brief
-from coterie.proto.record_batch import MAX_NAME, MAX_RECORDS, Record, visible
+from coterie.proto.record_batch import DIGEST_HEADER, MAX_NAME, MAX_RECORDS, Record, visible
 
 MAX_HEADERS: Final = 64
 
@@ -119,7 +119,7 @@ def enriched(message: Publish, data: bytes, most_headers: int = MAX_HEADERS) -> 
     if message_id is not None:
         check_name("message_id", message_id)
     if headers is not None:
-        check_headers(headers, most_headers)
+        check_headers(headers, most_headers + (isinstance(headers, dict) and DIGEST_HEADER in headers))
         headers = visible(dict(headers))  # Only the node may set hidden headers.
     record = [data, message_id, headers or None] if message_id is not None or headers else data
     return record, record_size(record)

@@ -45,7 +45,7 @@ from coterie.actors.replication.publish_statistics import PublishStatistics
 from coterie.actors.runtime import LightFuture
 from coterie.proto.command import CHANNELS, STATE_TOPIC
 from coterie.proto.errors import brief
-from coterie.proto.record_batch import CLASS_HEADER, Record, has_ids, visible
+from coterie.proto.record_batch import CLASS_HEADER, Record, digest_header, digest_in, has_ids, visible
 
 OVERHEAD: Final = 8  # A record takes at most this many bytes in a batch, in addition to its data.
 OWN_HEADERS: Final = 8  # A dead letter has this many headers in addition to those of its record.
@@ -158,6 +158,12 @@ class PublishQueue:
         if name := message.class_name:
             record = _with_headers(record, _class_header(name))
             size += len(CLASS_HEADER) + len(name)
+        acks = message.acks
+        if message.message_id is not None:
+            acks = "quorum" if acks == "leader" else acks  # Only the commit shows whether the id conflicts.
+            if digest := digest_in(message.headers):
+                record = _with_headers(record, digest_header(digest, is_unheard=bool(message.told)))
+                size = record_size(record)
         if told := bool(message.told):
             self._check_ids(SPARE_IDS)
             record = _with_id(record, check_name("told", message.told))
@@ -167,8 +173,8 @@ class PublishQueue:
                 raise self._full()
             self._check_room(topic, 1, size, told)
         chunk = backlog.filling if backlog is not None else None
-        if chunk is None or chunk.acks != message.acks or chunk.timeout != message.timeout or chunk.told is not told:
-            chunk = self._begin(topic, message.timeout, message.acks, told)
+        if chunk is None or chunk.acks != acks or chunk.timeout != message.timeout or chunk.told is not told:
+            chunk = self._begin(topic, message.timeout, acks, told)
         chunk.records.append(record)
         chunk.replies.append(reply)
         chunk.size += size

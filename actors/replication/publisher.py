@@ -32,6 +32,7 @@ from coterie.actors.replication.applier import (
     Collaborators,
 )
 from coterie.actors.replication.chunks import BatchPosition, ForwardedChunk, answer_batch
+from coterie.actors.replication.conflicts import letter_of
 from coterie.actors.replication.entries import EntryReader
 from coterie.actors.replication.forwarding import Forwarding, Reception
 from coterie.actors.replication.messages import (
@@ -60,6 +61,7 @@ from coterie.actors.replication.state_machine import StateMachine
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture
 from coterie.actors.tracing import TRACING
 from coterie.proto.command import STATE_TOPIC
+from coterie.proto.formats import FORMAT_15
 from coterie.proto.forwarding import is_question
 
 TICK: Final = 0.05  # At this interval in seconds, the publisher checks deadlines, metrics and everything else that no caller waits for.
@@ -124,6 +126,7 @@ class Publisher(Actor[PublisherMessage]):
         self._neighbours, self._subscribers = neighbours, neighbours.subscribers
         self._metrics = metrics or ReplicationMetrics()
         self._topology = Topology()
+        self._dead_letters = dead_letters
 
         # These components carry publishes from the callers to the log.
         self._statistics = PublishStatistics(self._metrics, self.log)
@@ -265,7 +268,7 @@ class Publisher(Actor[PublisherMessage]):
             if entry.extensions is not None and TRACING.on and (span := spans.apply(self.node, entry)) is not None:
                 applied.spans[entry.index] = span
             if own:  # The batches of this node's own proposal need no decoding.
-                placed = machine.apply(entry.index, entry.term, context.batches, None, context.log_time)
+                placed = machine.apply(entry.index, entry.term, context.batches, None, context.log_time, None, context.keeps_digests)
                 self._proposer.ended(context)
                 if context.awaited_on_followers:
                     self._neighbours.raft.send(AnnounceCommit())
@@ -275,6 +278,17 @@ class Publisher(Actor[PublisherMessage]):
                 self._metrics.commit_seconds(time.monotonic() - context.began)
             else:
                 machine.apply(entry.index, entry.term, *self._reader.read(entry))
+        if machine.unheard_conflicts:
+            self._write_letters()
+
+    def _write_letters(self) -> None:
+        """Publish the dead letters of conflicts. Each node does, since any may fail now."""
+        conflicts, self._machine.unheard_conflicts = self._machine.unheard_conflicts, []
+        for conflict in conflicts:
+            try:
+                self._queue.add_own(letter_of(conflict, self._dead_letters, self.node), None)
+            except CoterieError as error:
+                self._statistics.unheard(1, error)
 
     def _pass_on(self) -> None:
         changed = self._applier.pass_on()
@@ -330,6 +344,7 @@ class Publisher(Actor[PublisherMessage]):
         before, self._topology = self._topology, topology
         self._snapshots.foreign, self._administration.topology = topology.foreign, topology
         self._proposer.alone = len(topology.servers) == 1
+        self._proposer.all_read_digests = not topology.lacking(FORMAT_15) and topology.unknown_servers <= {self.node}
         self._forwarding.outdated |= topology.in_quorum != before.in_quorum
         self._subscribers.set_topology(topology)
         self._window.keep(self._subscribers.refs)

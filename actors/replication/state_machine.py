@@ -20,18 +20,22 @@ from coterie.actors.disk.remedies import REPLACE
 from coterie.actors.errors import StorageError
 from coterie.actors.replication.message_ids import (
     DEDUPE_WINDOW,
+    FirstUse,
     MessageIds,
     dedupe_key,
     digest_of,
 )
 from coterie.actors.replication.roster import Roster
+from coterie.proto.call_digests import UNKNOWN, conflicts
 from coterie.proto.errors import WireError
-from coterie.proto.forwarding import Duplicates
+from coterie.proto.forwarding import CONFLICT, Duplicates
 from coterie.proto.raft_messages import COMMAND, LogEntry
 from coterie.proto.record_batch import (
     Batch,
     Record,
+    digest_in,
     encode_batch,
+    is_unheard,
     kind_of,
 )
 from coterie.proto.roster import RosterCommand, decode_command
@@ -44,11 +48,21 @@ class Placed(NamedTuple):
     Attributes:
         first_seq: The number of the first new record. The other new records follow it. If all records are duplicates, the next sequence
             number of the topic.
-        duplicates: {position of a duplicate in the batch: (seq, index) of the record that it repeats}.
+        duplicates: {position of a duplicate in the batch: (seq, index) of the record that it repeats}. The index is `CONFLICT` if the
+            duplicate is another publish.
     """
 
     first_seq: int
     duplicates: Duplicates | None
+
+
+class Conflict(NamedTuple):
+    """A record that was refused for its message id, and whose sender gets no error."""
+
+    topic: str
+    record: Record
+    entry: int  # This is the Raft index of the entry that has the record.
+    first_seq: int  # The record with this number has used the id first.
 
 
 def _rules(document: bytes | None) -> dict[str, Rule] | None:
@@ -64,6 +78,8 @@ class StateMachine:
     - The records of a topic are numbered from 1, in the order of the log and of the batches in an entry.
     - A record whose message id is remembered for its topic is a duplicate. It gets no number, and its publisher gets the position of the
       first record with that id.
+    - An entry of format 15 also makes the cluster remember the digests of its ids. A duplicate whose digest conflicts with that of the
+      first record gets no number either. Only its publisher's answer differs.
     - The last `DEDUPE_WINDOW` message ids are remembered until the first entry of format 2 with a message id. That entry moves them to
       `MessageIds`, which decides from then on which ids are remembered.
     - The roster is the state that go-cluster replicates. Its document has the same bytes on all nodes.
@@ -77,6 +93,7 @@ class StateMachine:
 
     Attributes:
         retention: The retention rules of the cluster, by pattern. None before the first topic command.
+        unheard_conflicts: The publisher takes these, and makes dead letters of them.
     """
 
     def __init__(
@@ -97,6 +114,8 @@ class StateMachine:
         self._window_size = window_size
         self.ids = MessageIds(id_blocks)
         self._log_time: int | None = None  # This is the log time of the entry that is being applied.
+        self._keeps_digests = False  # This is true if that entry has format 15.
+        self.unheard_conflicts: list[Conflict] = []
         self._changes = Changes()
 
     def become(
@@ -134,11 +153,13 @@ class StateMachine:
         command: RosterCommand | None = None,
         log_time: int | None = None,
         topics: TopicCommand | None = None,
+        keeps_digests: bool = False,
     ) -> list[Placed]:
         """Apply the entry at `index`: batches, a roster command or a topic command.
 
         Args:
             log_time: None in format 1.
+            keeps_digests: Whether the entry has format 15.
 
         Returns:
             The sequence numbers of each batch.
@@ -150,6 +171,7 @@ class StateMachine:
         if index <= self.applied[0]:
             return []
         self._log_time = log_time
+        self._keeps_digests = keeps_digests
         self.applied = (index, term)
         if command is not None:
             self.roster.apply(command)
@@ -215,7 +237,7 @@ class StateMachine:
         """Do the work of `_unique` from the first entry of format 2 with a message id on."""
         unique: list[Record] = []
         duplicates: Duplicates = {}
-        fresh: dict[bytes, int] = {}
+        fresh: dict[bytes, FirstUse] = {}
         changes, time = self._changes, self._log_time or 0
         for position, record in enumerate(records):
             message_id = None if record.__class__ is bytes else record[1]
@@ -225,14 +247,18 @@ class StateMachine:
                     changes.ids += [(key, None) for key in self._recent_ids]
                     self._recent_ids = {}
                 digest = digest_of(dedupe_key(topic, message_id))
-                known = (fresh[digest], index) if digest in fresh else self.ids.find(digest)
+                call = digest_in(record[2])
+                known = fresh.get(digest) or self.ids.find(digest)
                 if known is not None:
-                    duplicates[position] = known
+                    is_conflict = conflicts(known.call, call)
+                    duplicates[position] = known.seq, CONFLICT if is_conflict else known.index
+                    if is_conflict and is_unheard(record[2]):
+                        self.unheard_conflicts.append(Conflict(topic, record, index, known.seq))
                     continue
-                fresh[digest] = first + len(unique)
+                fresh[digest] = FirstUse(first + len(unique), index, call if self._keeps_digests else UNKNOWN)
             unique.append(record)
         if fresh:
-            changes.id_blocks.append(self.ids.remember(time, index, fresh.items()))
+            changes.id_blocks.append(self.ids.remember(time, fresh.items()))
             changes.first_generation = self.ids.first_generation
         return unique, duplicates
 

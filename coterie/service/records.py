@@ -16,6 +16,7 @@ from coterie.actors.errors import InvalidRequest
 from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.messages import Publish, PublishMany
 from coterie.actors.messages.fields import is_one_record
+from coterie.sdk.record_ids import with_digest
 from coterie.sdk.shared.number_checks import UNNUMBERED, Numbers
 from coterie.service.functions import Functions
 
@@ -44,7 +45,8 @@ def encode_value(value: Any, topic: str, functions: Functions) -> tuple[bytes, s
 def encode_publish(message: Publish, functions: Functions) -> Publish:
     """Return a copy with bytes as its data. Raises InvalidRequest."""
     data, name = encode_value(message.data, message.topic, functions)
-    return Publish(message.topic, data, message.acks, message.message_id, message.headers, message.timeout, name or message.class_name)
+    headers = message.headers if message.message_id is None else with_digest(message.headers, message.data, data)
+    return Publish(message.topic, data, message.acks, message.message_id, headers, message.timeout, name or message.class_name)
 
 
 def encode_many(message: PublishMany, functions: Functions) -> PublishMany:

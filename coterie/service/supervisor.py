@@ -240,7 +240,7 @@ class SupervisorRef(Naming, pykka.ActorRef[S]):
             _refuse_publish(message)
         if self._registering:
             self._keep_order(message, timeout)
-        if message.__class__ is Publish and message.data.__class__ is bytes:
+        if message.__class__ is Publish and message.data.__class__ is bytes and message.message_id is None:
             return self.link.ask(message, block=block, timeout=timeout)
         if not _is_for_node(message):
             if self._forked():
@@ -274,7 +274,7 @@ class SupervisorRef(Naming, pykka.ActorRef[S]):
             self._keep_order(message)
         if (collector := told.current.get()) is not None and message.__class__ in (Publish, PublishMany):
             self._tell_for_handler(message, collector)
-        elif message.__class__ is Publish and message.data.__class__ is bytes:
+        elif message.__class__ is Publish and message.data.__class__ is bytes and message.message_id is None:
             self.link.tell(message)
         elif not _is_for_node(message):
             if not self._forked():  # otherwise no thread reads the inbox

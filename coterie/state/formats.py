@@ -164,7 +164,7 @@ class FormatGate:
     @property
     def _unknown(self) -> frozenset[str]:
         """The servers whose version gossip doesn't tell, because they are away."""
-        return self._topology.servers - self._topology.makes.keys() - {self._node}
+        return self._topology.unknown_servers - {self._node}
 
     def _describe_unknown(self) -> str:
         return f"the version of {', '.join(sorted(self._unknown))} is unknown; start that node, or remove it from the quorum"

@@ -19,6 +19,7 @@ from coterie.durable.encoding.names import check_actor_name
 from coterie.proto.dead_letter import PARTIAL, letter_headers
 from coterie.proto.record_batch import CLASS_HEADER, KEY_HEADER, MAX_NAME, ORIGIN_HEADER
 from coterie.sdk import payloads
+from coterie.sdk.record_ids import with_digest
 from coterie.state import codec
 from coterie.state.durable.messages import ID_MARGIN, ID_TIME, MAILBOX, MAX_DATA, Ask, Mail, Output, ticket_of
 from coterie.state.messages import DeliveryRules
@@ -90,7 +91,10 @@ def _published(message: Publish, rules: DeliveryRules) -> Output:
     _, size = enriched(message, data)
     if size > rules.max_payload:
         raise too_large(topic, size, rules.max_payload)
-    return Output("publish", topic, data, _traced((message.headers or {}) | _class_of(message.data)), message.message_id)
+    headers = (message.headers or {}) | _class_of(message.data)
+    if message.message_id is not None:
+        headers = with_digest(headers, message.data, data, is_unheard=True)
+    return Output("publish", topic, data, _traced(headers), message.message_id)
 
 
 def _class_of(value: object) -> dict[str, str]:

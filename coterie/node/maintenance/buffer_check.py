@@ -13,7 +13,6 @@ import attrs
 
 from coterie.actors.buffer.contract import MAX_TOPIC_BYTES, StateHead, TopicState
 from coterie.actors.buffer.format import (
-    ID_BYTES,
     ID_VERSION,
     KEY_APPLIED,
     KEY_DELETING,
@@ -224,7 +223,7 @@ class BufferCheck:
             if value[4:5] == bytes((ID_VERSION,)):
                 block = self._report.unpack("message id", what, key, value, unpack_id_block)
                 if block is not None:
-                    self._buffer.message_ids += len(block.rows) // ID_BYTES
+                    self._buffer.message_ids += block.ids
                     if block.generation < generation:
                         damage(f"{what} are of generation {block.generation}, but come after those of generation {generation}")
                     generation = block.generation

@@ -16,9 +16,9 @@ from pathlib import Path
 import coterie.state.state  # noqa: F401  # It declares all tables.
 from coterie import Cluster
 from coterie.actors.buffer import lmdb_buffer
-from coterie.actors.buffer.contract import BufferWrite, IdBlock, KnownMessageId, NewState, StateHead, StoredBatch
+from coterie.actors.buffer.contract import ID_BYTES, BufferWrite, IdBlock, KnownMessageId, NewState, StateHead, StoredBatch
 from coterie.actors.buffer.copied_keys import COMPLETE, KEY_PROGRESS
-from coterie.actors.buffer.format import ID_BYTES, KEY_TABLES, ROW_TABLES
+from coterie.actors.buffer.format import KEY_TABLES, ROW_TABLES
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.disk.data_dir import read_node
 from coterie.actors.raft import lmdb_log

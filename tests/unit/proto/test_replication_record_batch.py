@@ -179,7 +179,7 @@ def test_malformed_response_is_refused(value):
 
 
 def test_error_about_an_invalid_format_lists_all_formats_of_batches() -> None:
-    with pytest.raises(WireError, match="format 0; this version can read batches of the formats 1, 2 and 4"):
+    with pytest.raises(WireError, match="format 0; this version can read batches of the formats 1, 2, 4 and 15"):
         decode_timed(b"\x92\x00\x90")
 
 
