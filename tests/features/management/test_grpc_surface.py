@@ -246,7 +246,7 @@ def test_clients_can_publish_and_apply_and_read_with_both_codecs(channel: grpc.C
 
         first = ask("Publish", topic="named", data=b"\x00\xff", message_id=session, headers={"a": "b"})
         assert first["seq"] > 0
-        assert ask("Publish", topic="named", data=b"again", message_id=session) == first
+        assert ask("Publish", topic="named", data=b"\x00\xff", message_id=session) == first
         assert ask("Publish", topic="named", data=b"x", acks="leader")["topic"] == "named"
         assert ask("Publish", topic="named", data=b"x", acks="all")["seq"] > first["seq"]
         command = ask("Apply", op="add", data=b"x", session=session, number=1)

@@ -21,7 +21,7 @@ from typing import Any
 import httpx
 import pytest
 
-from coterie import AlreadyApplied, Cluster, Config
+from coterie import AlreadyApplied, Cluster, Config, IdConflict
 from coterie.actors.disk.data_dir import DataDir
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.management.messages import TakeBackup, TakenBackup
@@ -338,6 +338,8 @@ def test_backup_of_a_running_node_has_all_acknowledged_records(tmp_path: Path, c
     with Cluster(config) as alone:
         again = alone.publish("orders", b"49", message_id="49")
         assert again.seq == 50, "the backup's message ids are restored"
+        with pytest.raises(IdConflict):
+            alone.publish("orders", b"other", message_id="49")
         assert alone.publish("orders", b"more").seq == 51
 
 

@@ -50,6 +50,8 @@ from coterie.actors.messages import (
     Write,
 )
 from coterie.cli.output import status_code
+from coterie.proto.call_digests import call_digest
+from coterie.proto.record_batch import digest_header
 from coterie.testing import LocalCluster
 from coterie.transport.grpc_server import GrpcServer
 from coterie.transport.http_server import HttpServer
@@ -268,7 +270,7 @@ def test_publish_prints_the_position_of_the_record(servers: Servers, clusterctl:
     ran = clusterctl("publish", "orders", "--acks", "all", "--addr", servers.addr, "--output", "table")
     assert (ran.code, ran.out) == (0, "published on orders, seq 1, log index 1\n")
     assert servers.cluster.asked == [
-        Publish("orders", b"42", message_id="m-1", headers={"a": "1", "b": "x=y"}),
+        Publish("orders", b"42", message_id="m-1", headers={"a": "1", "b": "x=y"} | digest_header(call_digest(b"42"))),
         Publish("orders", b"\x00\xff"),
         Publish("orders", b"", "all"),
     ]
@@ -306,7 +308,7 @@ def test_publish_write_and_read_over_grpc(servers: Servers, clusterctl: Any) -> 
     assert clusterctl("apply", "up", "42", *where).json == {"index": 1, "result": "NDI=", "text": "42"}
     assert clusterctl("apply", "up", "42", *where, "--session", "s", "--number", "7").json["index"] == 7
     assert [attrs.evolve(message, timeout=None) for message in servers.cluster.asked] == [
-        Publish("orders", b"42", message_id="m", headers={"a": "1"}),
+        Publish("orders", b"42", message_id="m", headers={"a": "1"} | digest_header(call_digest(b"42"))),
         Write("reserve", b"42"),
         Read("stock", b"42"),
         Read("stock", b"42", consistency="lease"),

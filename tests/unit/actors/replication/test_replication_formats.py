@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from coterie.actors.buffer.contract import BufferWrite
 from coterie.actors.buffer.memory_buffer import MemoryBuffer
 from coterie.actors.buffer.snapshots import check, dump, restore
-from coterie.actors.errors import Overloaded
+from coterie.actors.errors import IdConflict, Overloaded
 from coterie.actors.messages import Publish
 from coterie.actors.replication.message_ids import (
     DEDUPE_WINDOW,
@@ -24,7 +24,9 @@ from coterie.actors.replication.message_ids import (
     digest_of,
 )
 from coterie.actors.replication.state_machine import StateMachine, recovered
-from coterie.proto.record_batch import decode_timed, encode_batch, encode_entry
+from coterie.proto.call_digests import call_digest
+from coterie.proto.forwarding import CONFLICT
+from coterie.proto.record_batch import decode_timed, digest_header, encode_batch, encode_entry
 from tests.support.campaigns import share
 from tests.support.cores.replication import cluster
 
@@ -94,6 +96,21 @@ def test_ids_are_remembered_for_a_time_and_number_also_after_a_restart_and_a_sna
             assert remembered(restarted) == remembered(machine)
 
 
+def with_digest(meaning, message_id="a"):
+    return [encode_batch("t", 0, [[b"x", message_id, digest_header(call_digest(meaning))]])]
+
+
+def test_a_digest_outlasts_a_restart_and_a_snapshot_and_counts_as_no_id():
+    machine, buffer = StateMachine(), MemoryBuffer()
+    machine.apply(1, 1, with_digest(b"book") + with_ids("old"), log_time=0, keeps_digests=True)
+    stored(machine, buffer)
+    for each in (machine, recovered(buffer)[0], recovered(through_a_snapshot(buffer))[0]):
+        assert each.ids.count == 2
+        batches = with_digest(b"book") + with_digest(b"pen") + with_ids("a") + with_digest(b"pen", "old")
+        placed = each.apply(2, 1, batches, log_time=0, keeps_digests=True)
+        assert placed == [(3, {0: (1, 1)}), (3, {0: (1, CONFLICT)}), (3, {0: (1, 1)}), (3, {0: (2, 1)})]
+
+
 def stored(machine, buffer):
     """Write the changes as the buffer's writer does."""
     outcome = machine.take_changes()
@@ -156,6 +173,24 @@ def test_records_with_ids_have_the_time_of_the_log_although_servers_are_down_or_
         assert [publish(node, f"id-{number}") for number, node in enumerate((n2, n1))] == first
         n1.publisher.ask(Publish("t", b"plain"), timeout=WAIT)
         assert formats(raft) == [2, 2, 2, 2, 1], "records without ids need no time"
+
+
+def test_digests_are_remembered_only_once_all_servers_are_known_to_read_them():
+    def publish_as(message_id, meaning):
+        return n1.publisher.ask(Publish("t", b"x", message_id=message_id, headers=digest_header(call_digest(meaning))), timeout=WAIT)
+
+    with cluster("n1") as (n1, raft):
+        makes = {"n1": True, "n2": True, "n3": False}
+        for number, known in enumerate([{"makes": makes, "reads": {"n2": 14}}, {"makes": {"n1": True}}]):
+            n1.topology("n1", term=2, servers=ALL, **known)
+            assert publish_as(f"{number}", b"book") == publish_as(f"{number}", b"pen")
+        n1.topology("n1", term=2, servers=ALL, makes=makes)
+        assert publish_as("new", b"book").seq == 3
+        n1.topology("n1", term=2, servers=ALL, makes={"n1": True})
+        publish_as("later", b"book")
+        with pytest.raises(IdConflict):
+            publish_as("later", b"pen")
+        assert formats(raft) == [2, 2, 2, 2, 15, 15, 15]
 
 
 def test_with_too_many_ids_only_publishes_with_an_id_are_refused():
