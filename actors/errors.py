@@ -387,6 +387,9 @@ def loggable(error: BaseException) -> str:
     return "InvalidRequest: a field is not valid; the caller gets the details" if isinstance(error, InvalidRequest) else describe(error)
 
 
+FINAL_FOR_TASKS: Final = (RejectRecord, IdConflict)  # These errors fail a task without a retry.
+
+
 def meaning(error: BaseException) -> BaseException:
     """Return a signal such as `Retry` that a task group has wrapped, or else `error`."""
     if isinstance(error, BaseExceptionGroup):

@@ -31,8 +31,8 @@ from coterie.sdk.link import Link
 from coterie.sdk.link.batching import Combiner
 from coterie.state import checks, codec, commands
 from coterie.state.messages import StateRead, random_id, request
-from coterie.state.tasks.commands import HOOK_PREFIX, MAX_SHORT, MAX_STEP, ChangeTasks, Enqueue, Outcome, TaskRecord, Work
-from coterie.state.work_origin import CONTINUES, NEW, continuing, of_caller
+from coterie.state.tasks.commands import HOOK_PREFIX, MAX_SHORT, MAX_STEP, ChangeTasks, Enqueue, Outcome, TaskRecord, Work, is_celery
+from coterie.state.work_origin import CONTINUES, NEW, continuing, is_accepted, of_caller
 from coterie.taskqueue.tasks.deferred import Deferred, defer, refusal
 from coterie.taskqueue.tasks.queues.claim import Claim
 from coterie.taskqueue.tasks.queues.inbox import Demand, Held, Inbox
@@ -124,6 +124,8 @@ class Queue:
         command = Enqueue(id or random_id(), self.name, data, due=due, time=now, label=label[:MAX_SHORT], priority=priority, expires=ends)
         if (standing := of_caller()) != NEW:
             command = command._replace(standing=standing)
+        elif not is_celery(self.name) and is_accepted():
+            command = command._replace(accepted=True)
         if standing != CONTINUES and defer(partial(Deferred, command, self._node, _sent_now, True), on_commit=False) is not None:
             return command.id
         if pipeline is not None:

@@ -35,6 +35,10 @@ def conflicts(first: bytes, second: bytes) -> bool:
     """
     if not first or not second or first[:_MEANING] == second[:_MEANING]:
         return False
+    return not is_another_attempt(first, second)
+
+
+def is_another_attempt(first: bytes, second: bytes) -> bool:
+    """Return whether two attempts of one message, task or record have made the calls."""
     end = _MEANING + _SENDER
-    is_another_attempt = first[_MEANING:end] == second[_MEANING:end] and first[end:] != second[end:]
-    return not is_another_attempt
+    return first[_MEANING:end] == second[_MEANING:end] and first[end:] != second[end:]

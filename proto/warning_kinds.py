@@ -398,8 +398,8 @@ TASKS_DROPPED: Final = Kind(
     "tasks_dropped",
     WORK,
     WARNING,
-    "Failed tasks or results were dropped for lack of space.",
-    "For failed tasks, pause and correct their function, retry or delete them, and enqueue the dropped work again. "
+    "Results, or failed messages of Celery, were dropped for lack of space.",
+    "For failed messages, correct their function, retry or delete them, and enqueue the dropped work again. "
     "For results, lower `keep`, or return less.",
 )
 TASKS_FAILED: Final = Kind(
@@ -409,6 +409,20 @@ TASKS_FAILED: Final = Kind(
     "Tasks have failed for good.",
     "`coterie tasks list --state failed` shows the errors. "
     "Correct the cause, then [retry or delete the tasks](../operate/operating-tasks.md).",
+)
+TOO_MANY_FAILED_TASKS: Final = Kind(
+    "too_many_failed_tasks",
+    WORK,
+    WARNING,
+    "Failed tasks fill half of their budget or more. At its end, `enqueue` refuses new work of the function that has most.",
+    "Correct that function, then [retry or delete its tasks](../operate/operating-tasks.md). Or raise `backlog_size` on all nodes.",
+)
+TASK_IDS_NEARLY_FULL: Final = Kind(
+    "task_ids_nearly_full",
+    WORK,
+    WARNING,
+    "The remembered ids of tasks nearly fill their budget. Beyond it, the oldest are forgotten, and a late repeat runs again.",
+    "Give the busiest functions a short `keep`, or enqueue their tasks without an id.",
 )
 BACKLOG_NEARLY_FULL: Final = Kind(
     "backlog_nearly_full",

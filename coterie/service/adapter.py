@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Self
 
-from coterie.actors.errors import RejectRecord, Retry, meaning
+from coterie.actors.errors import FINAL_FOR_TASKS, Retry, meaning
 from coterie.sdk.calls.core import TaskOptions
 from coterie.state.tasks.commands import MAX_SHORT, TaskRecord
 from coterie.taskqueue.tasks.task import AnyTask
@@ -99,7 +99,7 @@ class QueueAttempt:
         error = meaning(error)
         if isinstance(error, Retry):
             return False
-        is_last = isinstance(error, RejectRecord) or self.record.failures >= self._retries
+        is_last = isinstance(error, FINAL_FOR_TASKS) or self.record.failures >= self._retries
         return is_last and self._run._conclude(raised=True)
 
 

@@ -165,7 +165,7 @@ class Decorators:
         concurrency: int | None = ...,
         limit: int | None = ...,
         timeout: str | float | timedelta | None = ...,
-        keep: str | float | timedelta = ...,
+        keep: str | float | timedelta | None = ...,
         grace: str | float | timedelta = ...,
         ttl: str | float | timedelta = ...,
         on_commit: bool | None = ...,
@@ -186,7 +186,7 @@ class Decorators:
         concurrency: int | None = None,
         limit: int | None = None,
         timeout: str | float | timedelta | None = None,
-        keep: str | float | timedelta = "1h",
+        keep: str | float | timedelta | None = None,
         grace: str | float | timedelta = 10.0,
         ttl: str | float | timedelta = 10.0,
         on_commit: bool | None = None,
@@ -207,7 +207,7 @@ class Decorators:
         event loop. See `coterie.tasks.Task`.
 
         Args:
-            name: The name of the task in the cluster. By default, the name of the function.
+            name: The name of the task in the cluster. By default, the name of the function, and only that module's function runs it.
             queue: Only processes that serve this queue run the task. See `Config.queues`.
             process: Whether the function runs in a child process, which `timeout` and `cancel(force=True)` can end.
             retries: How often a task runs again after its function has raised, its `timeout` has passed, or its child has crashed.
@@ -215,14 +215,14 @@ class Decorators:
             concurrency: How many of these tasks run at a time in each process. None: four, and a plain function shares `task_threads`.
             limit: How many of these tasks run at a time in the whole cluster. None: no limit.
             timeout: Time after which an attempt is lost, and counts as failed. None: no limit.
-            keep: How long the result stays, and with it the protection of the task's `id`.
+            keep: How long the result and the `id` stay after the task's end. None: an hour, and the id at least 20 hours from its first use.
             grace: Time for an attempt to finish when its process stops gracefully.
             ttl: Time after which another process gets a task if its host has died or is cut off.
             on_commit: Whether `enqueue` inside a transaction of Django waits for the commit. None: as the project's settings say.
             priority, expires: The defaults for `Task.using`.
         """
         with IMPORTING:
-            from coterie.taskqueue.tasks.task import AnyTask, Task, options_of
+            from coterie.taskqueue.tasks.task import AnyTask, Task, options_for
 
         given = {"retries": retries, "backoff": backoff, "concurrency": concurrency, "limit": limit, "timeout": timeout}
         given |= {"queue": queue, "process": process}
@@ -230,7 +230,7 @@ class Decorators:
         def register(function: Callable[..., object], depth: int = 1) -> Any:
             names = sys._getframe(depth).f_locals  # annotations may use a class that is defined beside the function
             function = function.defined if isinstance(function, Task) else function
-            options = options_of(name or getattr(function, "__name__", type(function).__name__), **given, keep=keep, grace=grace, ttl=ttl)
+            options = options_for(function, name, keep, **given, grace=grace, ttl=ttl)
             task = AnyTask(function, options, self._task_node, names, on_commit)
             task._using = task.using(priority=priority, expires=expires)._using
             self._functions.add_task(task)

@@ -54,7 +54,7 @@ def _accepted(hint: Any) -> Any:
 _CHOICES: Final = {"outcome": OUTCOMES, "ending": ENDINGS, "action": ACTIONS, "change": CHANGES, "cause": CAUSES, "event": EVENTS}
 _CONTENT: Final = frozenset({"leases", "keys", "positions", "arguments", "data", "order_key", *_CHOICES})
 _OF_STORES: Final = frozenset({"content", "budget", "parts", "reason"})
-_SHORT: Final = frozenset({"label", "queue", "function", "pool"})
+_SHORT: Final = frozenset({"label", "queue", "function", "pool", "module"})
 _APPENDED_CONTENT: Final = _SHORT | {"headers", "priority", "hooks", "overdue", "awaited"}
 _FIELDS: Final = {
     kind: tuple((name, _accepted(hint), _BYTES.get(name)) for name, hint in get_type_hints(kind).items())

@@ -17,7 +17,7 @@ import msgspec
 
 from coterie.actors.errors import InvalidRequest
 from coterie.proto.command import ORIGIN_BYTES, UnknownCommand, encode_command
-from coterie.proto.formats import FORMAT_5, FORMAT_6, FORMAT_7, FORMAT_8, FORMAT_9, NEWEST_FORMAT, VERSIONS
+from coterie.proto.formats import FORMAT_5, FORMAT_6, FORMAT_7, FORMAT_8, FORMAT_9, FORMAT_15, NEWEST_FORMAT, VERSIONS
 from coterie.proto.packing import pack
 from coterie.proto.record_batch import MAX_NAME
 from coterie.state.checks import check
@@ -35,7 +35,6 @@ from coterie.state.tasks.commands import (
     UpgradeTasks,
     Work,
 )
-from coterie.state.work_origin import NEW
 
 FORMAT: Final = 1  # the version of a command that format 5 can express
 _NAMES: Final = {kind: op for op, kind in OPS.items()}
@@ -45,7 +44,8 @@ _NEEDS.update(dict.fromkeys((UpgradeTasks, SetTaskPolicy, SetLimits), FORMAT_5))
 _OF_ACTORS: Final = frozenset(OPS[op] for op in ACTOR_OPS)
 _GATED: Final = TASK_OPS | {op for op, kind in OPS.items() if FORMAT_5 < _NEEDS[kind] < FORMAT_9}  # their version may be above 1
 _NEWEST_VERSIONS: Final = {op: VERSIONS[max(FORMAT_7, _NEEDS[OPS[op]])] for op in _GATED}
-_FIELDS_IN_7: Final[dict[type[Any], int]] = {Enqueue: 13}
+_FIELDS_IN_7: Final[dict[type[Any], int]] = {Enqueue: 13, Work: 19}
+_FIELDS_IN_14: Final[dict[type[Any], int]] = {Enqueue: 14, Work: 19}
 _APPENDED: Final = {kind: tuple(kind._field_defaults[name] for name in kind._fields[first:]) for kind, first in FIELDS_IN_5.items()}
 _RESULT: Final[msgspec.msgpack.Decoder[Result]] = msgspec.msgpack.Decoder(Result)
 
@@ -55,6 +55,8 @@ def encode(command: Command) -> tuple[str, bytes]:
 
     Raises InvalidRequest if the command exceeds a limit.
     """
+    if type(command) is Enqueue and (command.module or command.call) and (plain := _encode_plain(command)) is not None:
+        return plain
     if (type(command) is Enqueue or type(command) is EndAttempt) and (usual := _encode_usual(command)) is not None:
         return usual
     if type(command) is Enqueue and (labelled := _encode_labelled(command)) is not None:
@@ -68,8 +70,10 @@ def encode(command: Command) -> tuple[str, bytes]:
         values, first = (*command,), FIELDS_IN_5.get(type(command))
         if first is not None and values[first:] == _APPENDED[type(command)]:
             values = values[:first]
-        elif type(command) is Enqueue and not command.standing:
+        elif type(command) is Enqueue and not any(values[_FIELDS_IN_7[Enqueue] :]):
             values = values[: _FIELDS_IN_7[Enqueue]]
+        elif (first := _FIELDS_IN_14.get(type(command))) is not None and not any(values[first:]):
+            values = values[:first]
         return _NAMES[type(command)], pack((VERSIONS[_format_needed(command)], *values))
     except OverflowError:
         raise InvalidRequest("a number has more than 64 bits; use a smaller one") from None
@@ -97,6 +101,8 @@ def decode(op: str, data: bytes, form: int = NEWEST_FORMAT) -> Command:
     """
     if op == "put" and (put := _decode_usual(data)) is not None:
         return put
+    if op == "enqueue" and form >= FORMAT_15 and (plain := _decode_plain(data)) is not None:
+        return plain
     if op in _USUAL_FOR_TASKS and (usual := _decode_for_tasks(op, data)) is not None:
         return usual
     if op == "enqueue" and form > FORMAT_5 and (labelled := _decode_labelled(data)) is not None:
@@ -117,7 +123,7 @@ def decode(op: str, data: bytes, form: int = NEWEST_FORMAT) -> Command:
             raise ValueError(f"it has the format {version!r:.40}")
         if version > VERSIONS.get(form, newest):
             raise ValueError(f"it needs format {version + 4} of the log, which has not begun")
-        known = FIELDS_IN_5 if form == FORMAT_5 else _FIELDS_IN_7 if form < FORMAT_8 else {}
+        known = FIELDS_IN_5 if form == FORMAT_5 else _FIELDS_IN_7 if form < FORMAT_8 else _FIELDS_IN_14 if form < FORMAT_15 else {}
         command: Command = of_row(kind, values[: known.get(kind)])
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise InvalidRequest(f"{op}: the data is not a command: {error}") from None
@@ -201,21 +207,48 @@ _NoTime = Annotated[float, msgspec.Meta(ge=0, le=0)]
 _LABELLED: Final = msgspec.msgpack.Decoder(
     tuple[Literal[1], _Name, _Name, _Data, _OrderKey, int, int, str, _Label, None, Literal[0], Literal[0], _NoTime, Literal[""]]
 )
+_AFTER_LABELLED: Final = tuple(Enqueue("", "", b"")[_FIELDS_IN_7[Enqueue] :])
 
 
 def _decode_labelled(data: bytes) -> Enqueue | None:
     """Like `_decode_usual`, for a task of Django or Celery without options."""
     try:
-        return tuple.__new__(Enqueue, (*_LABELLED.decode(data)[1:], NEW))
+        return tuple.__new__(Enqueue, (*_LABELLED.decode(data)[1:], *_AFTER_LABELLED))
     except msgspec.DecodeError, ValueError:
         return None
 
 
 def _encode_labelled(command: Enqueue) -> tuple[str, bytes] | None:
-    if command.standing != NEW:
+    if command[_FIELDS_IN_7[Enqueue] :] != _AFTER_LABELLED:
         return None
     try:
-        data = pack((FORMAT, *command[:-1]))
+        data = pack((FORMAT, *command[: _FIELDS_IN_7[Enqueue]]))
     except ValueError, TypeError, OverflowError:
         return None
     return None if _decode_labelled(data) is None else ("enqueue", data)
+
+
+_Module = Annotated[str, msgspec.Meta(max_length=MAX_SHORT)]
+_NoOptions = Literal[""], None, Literal[0], Literal[0], _NoTime, Literal[""]
+_PLAIN: Final = msgspec.msgpack.Decoder(
+    tuple[Literal[1], _Name, _Name, _Data, _OrderKey, int, int, str, *_NoOptions, int, _Module, bool, bytes, int]  # type: ignore[valid-type]
+)
+_PLAIN_START: Final = pack([0] * (1 + len(Enqueue._fields)))[:3]  # The data of such a command begins with the number of its values.
+
+
+def _decode_plain(data: bytes) -> Enqueue | None:
+    """Like `_decode_usual`, for a task with the fields of format 15 but no options."""
+    if data[:3] != _PLAIN_START:
+        return None
+    try:
+        return tuple.__new__(Enqueue, _PLAIN.decode(data)[1:])
+    except msgspec.DecodeError, ValueError:
+        return None
+
+
+def _encode_plain(command: Enqueue) -> tuple[str, bytes] | None:
+    try:
+        data = pack((FORMAT, *command))
+    except ValueError, TypeError, OverflowError:
+        return None
+    return None if _decode_plain(data) is None else ("enqueue", data)

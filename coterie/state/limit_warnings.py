@@ -10,7 +10,9 @@ from typing import Final
 
 from coterie.proto import warning_kinds
 from coterie.proto.status_warnings import StatusWarning
+from coterie.state import remembered_ids
 from coterie.state.state import SharedState
+from coterie.state.tasks.table import TaskTable
 
 EVICTED_FOR: Final = 600.0  # seconds of the warning. After them, no caller may expect the evicted reply
 
@@ -21,6 +23,11 @@ def reached_limits(state: SharedState) -> Iterator[StatusWarning]:
     queues = state.tasks.queues.values()
     if len(queues) >= limits.task_names and all(queue.living or queue.counts.total() for queue in queues):
         yield _warning(limits.task_names, "names of tasks", "use fewer tasks or queues (a queue of Celery takes two names)")
+    if isinstance(state.tasks, TaskTable) and (ids := state.tasks.ids.remembered).is_nearly_full(remembered_ids.MAX_IDS):
+        yield warning_kinds.TASK_IDS_NEARLY_FULL(
+            f"tasks: {len(ids):,} ids are remembered, and beyond {remembered_ids.MAX_IDS:,} the oldest are forgotten early; "
+            "give the busiest functions a short keep, or enqueue their tasks without an id"
+        )
     if len(state.jobs) >= limits.jobs and all(job.registrations or job.running for job in state.jobs.values()):
         yield _warning(limits.jobs, "jobs", "combine some")
     if len(state.locks) >= limits.locks:

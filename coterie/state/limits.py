@@ -20,8 +20,8 @@ class SetLimits(NamedTuple):
     The leader proposes its own whenever the state has others. A lower limit deletes nothing by itself.
     """
 
-    backlog_bytes: int = 2 << 30  # of all tasks that wait or run
-    ended_bytes: int = 256 << 20  # of all results of tasks, and again of all failed tasks
+    backlog_bytes: int = 2 << 30  # of all tasks that wait or run, and again of the failed ones from format 15 on
+    ended_bytes: int = 256 << 20  # of all results of tasks, and again of Celery's failed ones. Before format 15, of all failed ones
     task_names: int = 4000  # a queue of Celery takes two
     stored_bytes: int = UNLIMITED  # in all stores, whatever their budgets are
     step_bytes: int = 1 << 20  # that one command frees in a store beyond its own size. Later commands do the rest

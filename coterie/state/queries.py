@@ -12,7 +12,7 @@
     held    [kind, name, process, number, token, ttl]
                             seconds for which a holder can rely on this item; false if it is lost; nil if the node can't say now
     held_many [question, …]  the answer of `held` to each of these
-    task    [id]            the task's `TaskRecord`, or nil
+    task    [id]            the task's `TaskRecord`, which may be `is_gone`, or nil
     await_task [id, seconds]  the same, as soon as the task has ended, or after that time
     shown_task [id]         the same for operators, see `tasks.reports.described`
     tasks   [name, state, after, limit, queue, newest]
@@ -138,7 +138,7 @@ QUERIES: Final[dict[str, Callable[..., Any]]] = {
     "jobs": lambda node, now, names=None: {
         name: job_document(job, now) for name, job in node.state.jobs.items() if names is None or name in names
     },
-    "task": lambda node, task_id: msgspec.Raw(msgspec.msgpack.encode(node.state.tasks.records.get(task_id))),
+    "task": lambda node, task_id: msgspec.Raw(msgspec.msgpack.encode(node.state.tasks.look_up(task_id))),
     "shown_task": lambda node, task_id: msgspec.Raw(msgspec.msgpack.encode(described(node.state.tasks, task_id))),
     "task_counts": lambda node: {name: dict(+queue.counts) for name, queue in node.state.tasks.queues.items()},
     "offered": _offered,

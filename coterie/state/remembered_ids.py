@@ -6,6 +6,7 @@ Only the id's hash and the digest of its call stay, in tables on disk. Pure code
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
@@ -72,6 +73,12 @@ class RememberedIds:
             self._rows.remove(key)
             self._ends.remove(time_key(row.until) + key)
             self._on_forgotten(row)
+
+    @property
+    def first_end(self) -> float:
+        """The time at which the next id expires, or infinity."""
+        first = self._ends.first()
+        return math.inf if first is None else first[0]
 
     def is_due(self, now: int, budget: int = MAX_IDS) -> bool:
         """Return whether `trim` would remove an id."""

@@ -18,7 +18,7 @@ from coterie.actors.buffer.storage import RowChange, Storage
 from coterie.actors.errors import InvalidRequest, StorageError
 from coterie.proto.command import UnknownCommand
 from coterie.proto.command_state import MAX_CHUNK
-from coterie.proto.formats import FORMAT_5, FORMAT_6, FORMAT_7, FORMAT_8, FORMAT_9, FORMAT_10, NEWEST_FORMAT
+from coterie.proto.formats import FORMAT_5, FORMAT_6, FORMAT_7, FORMAT_8, FORMAT_9, FORMAT_10, FORMAT_15, NEWEST_FORMAT
 from coterie.state.codec import decode, encode_result, of_row
 from coterie.state.commands import (
     ACTOR_OPS,
@@ -96,6 +96,7 @@ from coterie.state.tasks.commands import (
     SetTaskPolicy,
     UpgradeTasks,
     Work,
+    id_conflict,
 )
 from coterie.state.tasks.store import TASK_ROWS
 from coterie.state.tasks.table import TaskTable
@@ -201,6 +202,10 @@ class SharedState:
             ChangeTasks: tasks.change,
         }
 
+    def _choose_rule_for_failed_tasks(self) -> None:
+        if isinstance(self.tasks, TaskTable):
+            self.tasks.keeps_failed = self.format >= FORMAT_15
+
     def _begin_format_6(self, command: UpgradeTasks, index: int) -> Result:
         if isinstance(self.tasks, TaskTable):  # from an earlier leader
             return NOTHING
@@ -234,7 +239,7 @@ class SharedState:
         assert isinstance(command, Enqueue)
         result = self.tasks.enqueue(command._replace(standing=CONTINUES), self.revision + 1)
         if isinstance(result, Taken):
-            return f"id={command.id!r} belongs to a task of {result.node!r}; use another id"
+            return id_conflict(command.id, command.task, result.node)
         return result.text if isinstance(result, Refused) else ""
 
     def _apply_for_actor(self, command: object) -> Result:
@@ -254,6 +259,7 @@ class SharedState:
             if self.format < NEWEST_FORMAT and op in ACTOR_OPS and (needed := format_of(data)) > self.actors.format:
                 self.format = needed
                 self.actors.begin_format(needed)
+                self._choose_rule_for_failed_tasks()
             self.actors.clock.revision = index + self.skipped
             self.actors.clock.skipped = self.skipped
             result = self._commands[type(command)](command, index + self.skipped)
@@ -463,6 +469,7 @@ class SharedState:
                 else:
                     state.tables.attach(storage, row[0])
                     state._map_rows.load(storage)
+        state._choose_rule_for_failed_tasks()
         state.tasks.loaded()
         state.stores.loaded()
         state.ownership.sort()

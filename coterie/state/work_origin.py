@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Final
 
 from coterie.actors.host_process.contexts import BlockVariable
+from coterie.actors.sender import current_sender
 
 NEW: Final = 0  # from outside a task
 FROM_TASK: Final = 1  # new work that a running task sends. It gets `SetLimits.extra_percent` more backlog
@@ -31,6 +32,11 @@ def continuing() -> contextlib.AbstractContextManager[None]:
 def continues() -> bool:
     """Return whether the caller is inside `continuing`."""
     return bool(_continues.get())
+
+
+def is_accepted() -> bool:
+    """Return whether a stored message, task or record is running the caller."""
+    return current_sender().startswith(("message", "task", "record"))
 
 
 def of_caller() -> int:

@@ -446,7 +446,7 @@ groups:
           severity: critical
         annotations:
           summary: "Failed tasks of {{ $labels.task }} were dropped"
-          description: "Failed tasks have filled their space. Each further failure drops the oldest one, with its arguments."
+          description: "Celery's failed messages have filled their space. Each further failure drops the oldest one, with its arguments."
           runbook: docs/reference/monitoring.md#coterietasksdropped
 
       - alert: CoterieTasksStandStill
@@ -548,7 +548,7 @@ groups:
           severity: warning
         annotations:
           summary: "Results of {{ $labels.task }} were dropped before their time"
-          description: "Their ids no longer prevent a second enqueue, and result() no longer finds them."
+          description: "result() no longer finds them. Their ids still prevent a second enqueue."
           runbook: docs/reference/monitoring.md#coterieresultsdropped
 
       - alert: CoterieTasksFailed

@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 from fastapi import FastAPI, HTTPException
 from pydantic import BaseModel
 
-from coterie import AsyncCluster, UnknownTask
+from coterie import AlreadyApplied, AsyncCluster, IdConflict, UnknownTask
 
 cluster = AsyncCluster.from_env()
 flags = cluster.map("flags", bool)
@@ -45,7 +45,10 @@ async def price() -> int:
 @app.post("/orders", status_code=202)
 async def create_order(order: Order) -> str:
     # With the id, a repeated request sends no second receipt.
-    task = await send_receipt.using(id=f"receipt-{order.number}").aenqueue(order, await price())
+    try:
+        task = await send_receipt.using(id=f"receipt-{order.number}").aenqueue(order, await price())
+    except IdConflict:  # The order or the price differs from the first request's.
+        raise HTTPException(409, "this order has been placed") from None
     return task.id
 
 
@@ -53,5 +56,5 @@ async def create_order(order: Order) -> str:
 async def receipt(number: int) -> str:
     try:
         return await send_receipt.get_result(f"receipt-{number}").aresult(timeout=30)
-    except UnknownTask:
+    except UnknownTask, AlreadyApplied:
         raise HTTPException(404, "no such receipt") from None

@@ -26,6 +26,7 @@ from coterie.state.messages import AppliedBatch, StateCommand, StateRead, reques
 from coterie.state.tasks.commands import (
     CELERY,
     CHILDREN,
+    DJANGO,
     MAX_STEP,
     Assignment,
     ChangeTasks,
@@ -35,7 +36,7 @@ from coterie.state.tasks.commands import (
     decode_tasks,
 )
 from coterie.state.tasks.reports import MAX_PAGE
-from coterie.state.tasks.warnings import DEFAULT_QUEUE, DJANGO, pid_of
+from coterie.state.tasks.warnings import DEFAULT_QUEUE, pid_of
 from coterie.transport.tokens import Role
 
 PAGE: Final = 100  # A list has this many tasks unless the query gives a `limit`.

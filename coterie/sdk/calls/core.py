@@ -37,6 +37,8 @@ class TaskOptions(NamedTuple):
     function: str = ""  # `function` and `hooks` are registered with the cluster. `Work` documents them.
     hooks: tuple[str, ...] = ()
     on_loop: bool = False  # The runner sets this if the task's calls wait for an event loop of this process, which other code may block.
+    module: str = ""  # `Enqueue` documents `module` and `id_lifetime`, which is in milliseconds here too.
+    id_lifetime: int = 0
 
     @property
     def pool(self) -> str:

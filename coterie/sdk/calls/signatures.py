@@ -10,6 +10,7 @@ import functools
 import inspect
 import itertools
 import re
+import sys
 from collections.abc import Callable
 from inspect import Parameter, Signature
 from pathlib import Path
@@ -21,6 +22,7 @@ from coterie.actors.host_process.annotations import written_signature
 from coterie.sdk.calls import wrappers
 
 _VARIABLE: Final = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
+_SCRIPTS: Final = ("__main__", "__mp_main__")
 _RUN: Final = re.compile(r"\bRun\b")
 _VALUE_TYPE: Final = re.compile(
     r"(\w+\.)*(Optional\[)?(\w+\.)*(str|bytes|int|float|bool|list|dict|set|tuple|date|datetime|timedelta|Path)\b"
@@ -43,13 +45,33 @@ def fingerprint(function: Callable[..., object]) -> str:
     """
     inner = wrappers.innermost(function)
     module = getattr(inner, "__module__", None) or ""
-    if module in ("__main__", "__mp_main__") and hasattr(inner, "__code__"):
-        path = Path(inner.__code__.co_filename).absolute()
-        packages = list(itertools.takewhile(lambda folder: (folder / "__init__.py").exists(), path.parents))
-        module = ".".join([*(folder.name for folder in reversed(packages)), path.stem])
+    if module in _SCRIPTS and hasattr(inner, "__code__"):
+        module = _module_at(inner.__code__.co_filename)
     parameters = signature_of(function).parameters.values()
     required = [each.name for each in parameters if each.default is Parameter.empty and each.kind not in _VARIABLE]
     return f"{module}.{getattr(inner, '__qualname__', type(inner).__name__)}({', '.join(required)})"
+
+
+def importable_module(function: Callable[..., object]) -> str:
+    """Return the name under which a function's file is imported, or "" without a file.
+
+    A script has that name too, and so has a file that uWSGI or mod_wsgi has loaded under a name of its own.
+    """
+    inner = wrappers.innermost(function)
+    module = getattr(inner, "__module__", None) or ""
+    if not hasattr(inner, "__code__"):
+        return "" if module in _SCRIPTS else module
+    file = inner.__code__.co_filename
+    if file.startswith("<") or (module in _SCRIPTS and not hasattr(sys.modules.get(module), "__file__")):  # It is in a shell or a notebook.
+        return ""
+    is_imported = module not in _SCRIPTS and Path(file).stem in (module.rpartition(".")[2], "__init__")
+    return module if is_imported else _module_at(file)
+
+
+def _module_at(file: str) -> str:
+    path = Path(file).absolute()
+    packages = list(itertools.takewhile(lambda folder: (folder / "__init__.py").exists(), path.parents))
+    return ".".join([*(folder.name for folder in reversed(packages)), path.stem])
 
 
 def signature_of(function: Callable[..., object], own: bool = False) -> Signature:

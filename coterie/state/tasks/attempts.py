@@ -30,6 +30,7 @@ from coterie.state.tasks.commands import (
     TaskState,
     declined_pause,
     is_celery,
+    modules_match,
 )
 from coterie.state.tasks.endings import end
 from coterie.state.tasks.store import TaskStore
@@ -124,7 +125,7 @@ class RunningAttempt:
         self._queue.totals["undecodable"] += 1
         others = (each for each in task.decliners if each != self._run.process)
         decliners = (*others, self._run.process)[-MAX_DECLINERS:]
-        all_have_tried = all(worker.process in decliners for worker in self._queue.living)
+        all_have_tried = all(worker.process in decliners for worker in self._queue.living if modules_match(task.module, worker.module))
         if task.declined < self._store.policy.declines * (1 if all_have_tried else 10):
             self._task = replace(task, declined=task.declined + 1, decliners=decliners, error=error)
             self._take_back(declined_pause(task.declined))

@@ -15,7 +15,8 @@ import msgspec
 from coterie.state.codec import of_row
 from coterie.state.limits import BEFORE_FORMAT_8
 from coterie.state.ownership import Lost, Owned, Ownership
-from coterie.state.tasks.commands import Assignment, SetTaskPolicy, TaskRecord
+from coterie.state.tasks import failures
+from coterie.state.tasks.commands import Assignment, SetTaskPolicy, TaskRecord, task_row
 from coterie.state.tasks.queue import Pool, ProcessKey, Q, Stamp, Worker
 
 UNTIMED: Final = -1
@@ -74,10 +75,15 @@ class TaskBase(abc.ABC, Generic[Q]):
         self.head_starts: dict[str, None] = {}  # the running tasks that have one
         self.unchecked: dict[str, None] = {}  # the tasks whose `pause` or `head_start_until` the leader must still time
         self.open_bytes = self.result_bytes = self.failed_bytes = 0  # as `limits` count them
+        self.budgeted_bytes = 0  # This part of `failed_bytes` counts against the budget of failed tasks.
 
     def next_order(self) -> int:
         self.order += 1
         return self.order
+
+    def look_up(self, task_id: str) -> TaskRecord | None:
+        """Return what a caller learns about an id."""
+        return self.records.get(task_id)
 
     def assigned_to(self, place: ProcessKey) -> list[TaskRecord]:
         """Return the running tasks of a process, in the order of their assignment."""
@@ -115,6 +121,12 @@ class TaskBase(abc.ABC, Generic[Q]):
         if task.state == "failed":
             self.failed_bytes += size
             queue.failed_bytes += size
+            if task.budgeted:
+                self.budgeted_bytes += size
+                function = failures.function_of(task)
+                queue.budgeted[function] += size
+                if not queue.budgeted[function]:
+                    del queue.budgeted[function]
         else:
             self.result_bytes += size
             queue.result_bytes += size
@@ -211,7 +223,7 @@ class TaskBase(abc.ABC, Generic[Q]):
         rows = []
         for each in self.queues.values():
             options = each.limit, each.retries, each.keep, each.paused
-            workers = list(each.workers.values())
+            workers = [worker if worker.module else worker[:-1] for worker in each.workers.values()]  # 0.11.0 writes no module.
             more = each.hooks, list(each.stamps), each.prioritized, each.turn
             rows.append(("task_queue", each.name, *options, workers, dict(each.totals), *more))
         return rows
@@ -245,7 +257,7 @@ def snapshot_rows(head: list[tuple[Any, ...]], tasks: Iterable[TaskRecord], kind
     row = []
     size = 0
     for task in tasks:
-        row.append(task)
+        row.append(task_row(task))
         size += task.size
         if size >= ROW_BYTES:
             yield kind, msgspec.msgpack.encode(row)

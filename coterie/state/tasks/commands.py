@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from typing import Final, Literal, NamedTuple
 
 import msgspec
+from msgspec.structs import astuple
 
 from coterie.proto.formats import FORMAT_5, FORMAT_6, FORMAT_7
 from coterie.state.declarations import Effect, declare
@@ -30,9 +31,15 @@ MAX_STEP: Final = 2000  # tasks that one `AdvanceTasks` or `ChangeTasks` changes
 MAX_DECLINED: Final = 125  # see `SetTaskPolicy.declines`; it takes ten minutes
 LEAVING: Final = -1  # the slots of a process that stops gracefully
 HOOK_PREFIX: Final = "coterie.on_task_failed:"  # begins the name of each task that calls a hook, as in `Work.hooks`
-CELERY: Final = "celery:"  # begins the name of a queue of Celery. Only reports and texts depend on it
+CELERY: Final = "celery:"  # begins the name of a queue of Celery
+DJANGO: Final = "django:"  # begins the name of a queue of Django, which is django:BACKEND:QUEUE
 CONSUMER: Final = "consumer-"  # begins the pool of a consumer of plain messages
 THREADS, CHILDREN = "threads", "children"  # the pools of a process; see `Work.pool`
+# This text completes "the id …" in the log of a repeat whose first result has gone.
+RECENTLY_USED: Final = (
+    "belongs to a finished task, and lasts 20 hours unless the function has a `keep`; "
+    "to run such work more often, use another id, or give the function a short `keep`"
+)
 
 TaskState = Literal["delayed", "waiting", "running", "succeeded", "failed", "cancelled"]
 ENDED: Final = frozenset({"succeeded", "failed", "cancelled"})
@@ -88,8 +95,8 @@ CAUSES: Final = tuple(dict.fromkeys(cause for _, cause in _OUTCOMES))
 class Enqueue(NamedTuple):
     """Add a task.
 
-    Returns Done, with revision 0 if the id exists. Returns Taken, with the name of the task, if a task of another name has the id.
-    Returns Refused if too many tasks wait.
+    Returns Done, with revision 0 if the id exists. Returns Taken if another call has the id, with that task's name if it is known.
+    Returns Refused if too many tasks wait, or have failed.
     """
 
     id: str
@@ -106,6 +113,11 @@ class Enqueue(NamedTuple):
     timeout: float = 0.0  # seconds for one attempt. 0: those of the worker
     queue: str = ""  # as the caller knows it, for reports. Each worker decides itself which names it runs. "": the default
     standing: int = 0  # see `standing`. Formats before 8 ignore it
+    # Formats before 15 ignore the next fields.
+    module: str = ""  # The module of a function with a default name. See `modules_match`.
+    accepted: bool = False  # A stored message or record sends the task, so the budget of failed tasks doesn't refuse it.
+    call: bytes = b""  # The digest of the call, if the caller has chosen the id. See `call_digests`.
+    id_lifetime: int = 0  # The id lasts this many milliseconds from `time`, even if the result goes earlier.
 
 
 @declare("work", since=FORMAT_5, role=Role.OPERATE, effect=Effect.WORKS)
@@ -134,6 +146,7 @@ class Work(NamedTuple):
     ahead: int = 0  # how many tasks the process takes beyond its slots. See `Assignment.reserved`
     lent: int = 0  # so many of the `slots` are only for `awaited` tasks. Formats 5 and 6 give them to any task
     awaited: Sequence[str] = ()  # the ids of the tasks, of any name, that its waiting functions may need. The most urgent is first
+    module: str = ""  # `Enqueue` documents this field. Formats before 15 ignore it.
 
 
 @declare("end_attempt", since=FORMAT_5, role=Role.OPERATE, effect=Effect.MAINTAINS)
@@ -217,6 +230,21 @@ class ChangeTasks(NamedTuple):
 def is_celery(name: str) -> bool:
     """Return whether a name is a queue of Celery, or has the notices of its failures."""
     return name.removeprefix(HOOK_PREFIX).startswith(CELERY)
+
+
+def modules_match(first: str, second: str) -> bool:
+    """Return whether a task of one module may run the function of the other.
+
+    That is so if one name ends with the other, as "app" and "shop.app" do. The empty name of an explicit `name` matches all.
+    """
+    return first == second or not (first and second) or first.endswith(f".{second}") or second.endswith(f".{first}")
+
+
+def id_conflict(task_id: str, name: str, owner: str) -> str:
+    """Describe why a task of this name can't have an id. `owner` is `Taken.node`."""
+    if owner not in ("", name):  # Dead letters of earlier formats have this text, so it must not change.
+        return f"id={task_id!r} belongs to a task of {owner!r}; use another id"
+    return f"id={task_id!r} belongs to a task with other arguments or another function; use another id, or repeat the same call"
 
 
 def declined_pause(declined: int) -> int:
@@ -320,6 +348,15 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False, omit_defaults=True, 
     decliners: tuple[str, ...] = ()  # those processes
     awaits: int = 0  # the token of an attempt whose process may be frozen. The delay ends when that process answers
     rank: int = 0  # the token of an interrupted attempt. Among tasks that wait for a head start, the highest goes first
+    module: str = ""  # `Enqueue` documents this field and the next two. They and `budgeted` belong to format 15.
+    call: bytes = b""
+    id_lifetime: int = 0
+    budgeted: bool = False  # While the task is failed, it counts against the budget of failed tasks.
+
+    @property
+    def is_gone(self) -> bool:
+        """Whether this is a read's answer for a task of which only the id is left."""
+        return not self.name
 
     @property
     def size(self) -> int:
@@ -328,6 +365,15 @@ class TaskRecord(msgspec.Struct, array_like=True, gc=False, omit_defaults=True, 
         if self.headers:
             size += sum(HEADER_OVERHEAD + len(name) + len(value) for name, value in self.headers.items())
         return size
+
+
+_FIELDS_IN_14: Final = TaskRecord.__struct_fields__.index("module")
+
+
+def task_row(task: TaskRecord) -> tuple[object, ...]:
+    """Return the values to store. Without those of format 15, 0.11.0 writes the same."""
+    values = astuple(task)
+    return values if task.module or task.call or task.budgeted else values[:_FIELDS_IN_14]
 
 
 decode_task: Final = msgspec.msgpack.Decoder(TaskRecord | None).decode

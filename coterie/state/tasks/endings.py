@@ -1,4 +1,4 @@
-"""Gives a task its one ending, and keeps ended tasks within their budgets."""
+"""Gives a task its one ending, and keeps results within their budget."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from coterie.state.tables import Table
 from coterie.state.tasks.base import TaskEnded
-from coterie.state.tasks.commands import TaskRecord, TaskState
+from coterie.state.tasks.commands import TaskRecord, TaskState, is_celery, task_row
 from coterie.state.tasks.store import TaskStore
 
 
@@ -21,9 +21,12 @@ def end(store: TaskStore, task: TaskRecord, state: TaskState, error: str, time: 
         store.records.arguments.remove(task)
         ended.arguments = b""
         ended.headers = None
+    ended.budgeted = state == "failed" and store.keeps_failed and not is_celery(task.name)
     store.remove(store.records.stored(task.id))
     if queue.keep or state == "failed":
         store.add(ended)
+    else:
+        store.ids.keep(ended, time)
     if task.key and task.turn:
         store.leave_line(task)
     queue.totals[state] += 1
@@ -31,14 +34,23 @@ def end(store: TaskStore, task: TaskRecord, state: TaskState, error: str, time: 
     if state == "failed":
         for hook in queue.hooks:
             _call_hook(store, hook, ended, time)
-    # The name that uses most of a budget loses its oldest, so one function can't end the protection of another one's ids.
+    # The name that uses most of a budget loses its oldest, so one function can't remove the results of another.
     while store.result_bytes > store.limits.ended_bytes:
         largest = max(store.queues.values(), key=attrgetter("result_bytes"))
-        _forget(store, largest.results, "evicted", time)
-    while store.failed_bytes > store.limits.ended_bytes:
-        largest = max(store.queues.values(), key=attrgetter("failed_bytes"))
-        _forget(store, largest.failed, "dropped", time)
+        evicted = _forget(store, largest.results, "evicted", time)
+        store.ids.keep(evicted, time, at_least_until=min(evicted.ended, time) + largest.keep)
+    if store.failed_bytes > store.limits.ended_bytes and (not store.keeps_failed or (state == "failed" and not ended.budgeted)):
+        _drop_failed(store, time)
     return ended
+
+
+def _drop_failed(store: TaskStore, time: int) -> None:
+    """Keep the failed tasks without a budget of their own within `ended_bytes`."""
+    queues = [queue for queue in store.queues.values() if not store.keeps_failed or is_celery(queue.name)]
+    excess = sum(queue.failed_bytes for queue in queues) - store.limits.ended_bytes
+    while excess > 0:
+        largest = max(queues, key=attrgetter("failed_bytes"))
+        excess -= _forget(store, largest.failed, "dropped", time).size
 
 
 def _call_hook(store: TaskStore, hook: str, failed: TaskRecord, time: int) -> None:
@@ -47,16 +59,18 @@ def _call_hook(store: TaskStore, hook: str, failed: TaskRecord, time: int) -> No
         store.add_queue(hook)
     while (task_id := f"on_task_failed-{store.next_order()}") in store.records:
         pass  # an application has chosen that id
-    task = TaskRecord(0, task_id, hook, msgspec.msgpack.encode(failed), "delayed", time, time, trace=failed.trace, headers=failed.headers)
+    arguments = msgspec.msgpack.encode(task_row(failed))
+    task = TaskRecord(0, task_id, hook, arguments, "delayed", time, time, trace=failed.trace, headers=failed.headers)
     task.label = failed.label or failed.name
     store.records.arguments.add(task)
     store.add_due(task)
 
 
-def _forget(store: TaskStore, ended: Table[TaskRecord], total: str, time: int) -> None:
+def _forget(store: TaskStore, ended: Table[TaskRecord], total: str, time: int) -> TaskRecord:
     oldest = ended.first()
     assert oldest is not None
     totals = store.queues[oldest.name].totals
     totals[total] += 1
     totals[f"{total}_at"] = time
     store.delete(oldest)
+    return oldest

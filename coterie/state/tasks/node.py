@@ -90,7 +90,7 @@ class TaskNode:
 
     def wait(self, task_id: str, deadline: float, reply: LightFuture) -> None:
         """Answer with the record of a task when it has ended, or at `deadline`."""
-        task = self._state.tasks.records.get(task_id)
+        task = self._state.tasks.look_up(task_id)
         if task is None or task.state in ENDED:
             reply.set(msgspec.msgpack.encode(task))
         elif self._count >= MAX_WAITERS:
@@ -108,7 +108,7 @@ class TaskNode:
     def _answer(self, task_ids: Iterable[str]) -> None:
         for task_id in task_ids:
             for _, reply in self._take(task_id):
-                reply.set(msgspec.msgpack.encode(self._state.tasks.records.get(task_id)))
+                reply.set(msgspec.msgpack.encode(self._state.tasks.look_up(task_id)))
 
     def list_tasks(self, data: bytes, reply: LightFuture) -> None:
         """Answer with a page of tasks. `data` has the arguments of `Listing`."""

@@ -37,6 +37,7 @@ class Worker(NamedTuple):
     ahead: int = 0
     lent: int = 0
     awaited: Sequence[str] = ()
+    module: str = ""
 
 
 class Stamp(NamedTuple):
@@ -86,6 +87,7 @@ class TaskQueue:
     busy: dict[ProcessKey, int] = attrs.field(factory=dict)  # the running tasks of each process
     result_bytes: int = 0
     failed_bytes: int = 0
+    budgeted: Counter[str] = attrs.field(factory=Counter)  # The bytes of the `budgeted` failed tasks, by `failures.function_of`.
     stamps: deque[Stamp] = attrs.field(factory=deque)  # when the results have ended, oldest first. The latest may have none yet
 
     @property

@@ -7,15 +7,16 @@ So rows lie in the order of their arrival, and only the small index has random k
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from functools import lru_cache
 from typing import Any, Final
 
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 
 from coterie.proto.record_batch import MAX_NAME
 from coterie.state.table_kinds import DIGEST_BYTES, REBUILT, Kind, Scope
 from coterie.state.tables import Table, Tables, number_key, pack, text_key, unpack
 from coterie.state.tasks.arguments import HEAD_BYTES, MAX_INLINE, Arguments, Unread
-from coterie.state.tasks.commands import MAX_PRIORITY, Progress, TaskRecord
+from coterie.state.tasks.commands import MAX_PRIORITY, Progress, TaskRecord, task_row
 from coterie.state.tasks.queue import TaskQueue
 
 ORDER_BYTES: Final = len(number_key(0))
@@ -25,7 +26,7 @@ _ARGUMENTS: Final = TaskRecord.__struct_fields__.index("arguments")
 def _encode(task: TaskRecord) -> bytes:
     if len(task.arguments) > MAX_INLINE:
         task = replace(task, arguments=(task.arguments[:HEAD_BYTES], len(task.arguments)))
-    return pack(astuple(task))
+    return pack(task_row(task))
 
 
 def _decode(data: bytes) -> TaskRecord:
@@ -52,14 +53,22 @@ TROUBLED: Final = Kind[str](b"r", scope=Scope.OTHER, salvage=REBUILT, name_bytes
 EXPIRING: Final = Kind[tuple[int, str]](b"e", scope=Scope.OTHER, salvage=REBUILT)
 
 
+@lru_cache(maxsize=4096)
+def lane_key(name: str, module: str) -> bytes:
+    """Return the digest that names the tables of a module's waiting tasks."""
+    return text_key(name, module) if module else text_key(name)
+
+
 class StoredQueue(TaskQueue):
     """A name with its tables."""
 
     def __init__(self, name: str, tables: Tables) -> None:
         super().__init__(name)
         self._tables = tables
-        key = self._key = text_key(name)
-        self.ready: dict[int, Table[TaskRecord]] = {}  # {priority: the waiting tasks that no key holds back}. None is empty
+        key = text_key(name)
+        # The waiting tasks that no key holds back, by priority and module. No table is empty.
+        # Each module has its own tables, so that tasks without a worker hide no others.
+        self.ready: dict[tuple[int, str], Table[TaskRecord]] = {}
         # The last byte of these names is above that of every priority.
         self.held = tables.open(TASKS, key + b"\xf0")  # the tasks that wait behind their key
         self.delayed = tables.open(TASKS, key + b"\xf1")
@@ -71,14 +80,15 @@ class StoredQueue(TaskQueue):
         self.cut_off = tables.open(TROUBLED, key + b"c")  # with repeated `stops`
         self.declined = tables.open(TROUBLED, key + b"d")
 
-    def open_ready(self, priority: int) -> Table[TaskRecord]:
-        if (table := self.ready.get(priority)) is None:
-            table = self.ready[priority] = self._tables.open(TASKS, self._key + bytes([MAX_PRIORITY + priority]))
+    def open_ready(self, priority: int, module: str = "") -> Table[TaskRecord]:
+        if (table := self.ready.get((priority, module))) is None:
+            name = lane_key(self.name, module) + bytes([MAX_PRIORITY + priority])
+            table = self.ready[priority, module] = self._tables.open(TASKS, name)
         return table
 
     def lists(self, state: str = "") -> list[Table[TaskRecord]]:
         """Return the tables that may have tasks in this state, or in any."""
-        waiting = [*(self.ready[priority] for priority in sorted(self.ready)), self.held]
+        waiting = [*(self.ready[lane] for lane in sorted(self.ready)), self.held]
         by_state = {"waiting": waiting, "delayed": [self.delayed], "failed": [self.failed], "succeeded": [self.results]}
         if not state:
             return [table for tables in by_state.values() for table in tables if table]

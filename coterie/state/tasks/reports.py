@@ -21,9 +21,9 @@ from coterie.state.state import SharedState
 from coterie.state.tasks import warnings as task_warnings
 from coterie.state.tasks.arguments import MAX_INLINE
 from coterie.state.tasks.base import ALL_ORDERS
-from coterie.state.tasks.commands import CELERY, CHILDREN, HOOK_PREFIX, TaskRecord
+from coterie.state.tasks.commands import CELERY, CHILDREN, DJANGO, HOOK_PREFIX, TaskRecord
 from coterie.state.tasks.queue import Worker
-from coterie.state.tasks.warnings import DEFAULT_QUEUE, DJANGO, UNNAMED, AnyQueue, AnyTasks, Finding, Overdue, label_of, options_of
+from coterie.state.tasks.warnings import DEFAULT_QUEUE, UNNAMED, AnyQueue, AnyTasks, Finding, Overdue, label_of, options_of
 
 ALL_NAMES: Final = msgspec.msgpack.encode(())  # as the data of the read `task_counts`
 MAX_PAGE: Final = 1000  # tasks in one list
@@ -67,7 +67,7 @@ def report(state: SharedState, now: int) -> TaskReport:
         totals={queue.name: dict(queue.totals) for queue in used},
         open_bytes=table.open_bytes,
         limit_bytes=table.limits.backlog_bytes,
-        warnings=task_warnings.warnings(findings, table.open_bytes, table.limits.backlog_bytes),
+        warnings=(*task_warnings.warnings(findings, table.open_bytes, table.limits.backlog_bytes), *task_warnings.many_failed(table)),
         oldest_lock=_age(since, now),
         findings=findings,
         processes={name: len(each) for name, each in places.items()},

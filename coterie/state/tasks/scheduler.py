@@ -13,10 +13,13 @@ from operator import attrgetter
 from msgspec.structs import replace
 
 from coterie.state.tasks.base import TaskAssigned
-from coterie.state.tasks.commands import Assignment, TaskRecord
+from coterie.state.tasks.commands import Assignment, TaskRecord, modules_match
 from coterie.state.tasks.queue import ProcessKey, Worker
 from coterie.state.tasks.records import StoredQueue
 from coterie.state.tasks.store import TaskStore
+
+# The tasks that suit none of the free workers. See `TaskStore.next_ready`.
+type Skipped = set[str | tuple[str, str]]
 
 
 class Scheduler:
@@ -122,7 +125,7 @@ class Scheduler:
         function doesn't hold up the others. Then the names take turns, which has that effect with a single slot. Then the older task wins.
         """
         store = self._store
-        skipped: set[str] = set()  # the ids of tasks that suit none of the free workers
+        skipped: Skipped = set()
         turns = [turn for queue in queues if self._has_free_slot(queue) and (turn := self._turn(queue, skipped)) is not None]
         heapq.heapify(turns)
         while turns:
@@ -134,8 +137,10 @@ class Scheduler:
                 self._start(queue, task, worker)
                 if free == [(1, worker)]:  # it has taken the last slot, as most tasks of a backlog do
                     continue
-            else:
+            elif any(modules_match(task.module, each.module) for _, each in free):
                 skipped.add(task.id)
+            else:
+                skipped.add((task.name, task.module))
             if (turn := self._turn(queue, skipped)) is not None:
                 heapq.heappush(turns, turn)
 
@@ -158,7 +163,7 @@ class Scheduler:
             return min(free, self._store.pools[worker.node, worker.process, worker.pool].free(place))
         return free
 
-    def _turn(self, queue: StoredQueue, skipped: set[str]) -> tuple[int, int, int, TaskRecord] | None:
+    def _turn(self, queue: StoredQueue, skipped: Skipped) -> tuple[int, int, int, TaskRecord] | None:
         task = self._store.next_ready(queue, skipped) if queue.may_start else None
         return None if task is None else (-task.priority, queue.counts["running"], queue.turn, task)
 
@@ -181,7 +186,8 @@ class Scheduler:
         heapq.heapify(rooms)  # the process with most room is first
         while rooms and (task := self._store.next_ready(queue)) is not None and _is_plain(task):
             used, worker = heapq.heappop(rooms)
-            if queue.counts["waiting"] > worker.slots:  # without a backlog, it would save nothing
+            has_backlog = queue.counts["waiting"] > worker.slots  # Without one, a reserve would save nothing.
+            if has_backlog and modules_match(task.module, worker.module):
                 self._start(queue, task, worker, reserved=True)
                 if used < -1:
                     heapq.heappush(rooms, (used + 1, worker))
@@ -210,6 +216,8 @@ def choose_worker(task: TaskRecord, free: list[tuple[int, Worker]]) -> Worker | 
     best = None
     rank = (False, False, 0)
     for slots, worker in free:
+        if task.module != worker.module and not modules_match(task.module, worker.module):
+            continue
         beside = bool(worker.overdue) and any(task_id == task.id for task_id, _ in worker.overdue)
         if slots > beside and (each := (worker.process not in task.decliners, not beside, slots)) > rank:
             best = worker

@@ -17,6 +17,7 @@ from coterie.state.ownership import Ownership
 from coterie.state.tables import Table, Tables, number_key, time_key
 from coterie.state.tasks.base import ALL_ORDERS, MAX_SEARCH, TaskBase, TaskChange, snapshot_rows
 from coterie.state.tasks.commands import ENDED, SetTaskPolicy, TaskRecord, decode_tasks
+from coterie.state.tasks.ids import TaskIds
 from coterie.state.tasks.lines import Lines
 from coterie.state.tasks.records import EXPIRING, Records, StoredQueue
 
@@ -31,6 +32,8 @@ class TaskStore(TaskBase[StoredQueue]):
         self._tables = tables
         self.records: Records = Records(tables, self.queues, self.running, self.spaced)
         self.expiring = tables.open(EXPIRING)  # the tasks that have a deadline, and have not started
+        self.ids = TaskIds(tables)
+        self.keeps_failed = False  # From format 15 on, failed tasks have their budget, and only Celery's are deleted to make room.
         self._lines = Lines(tables)
         self._unlined: list[TaskRecord] = []  # while a snapshot loads: the tasks that belong into a line
 
@@ -95,9 +98,10 @@ class TaskStore(TaskBase[StoredQueue]):
         elif self.spaced.pop(task.id, None) is not None:
             self.stirred[queue.name] = queue
         else:
-            self.records.remove(queue.ready[task.priority], task)
-            if not queue.ready[task.priority]:
-                del queue.ready[task.priority]
+            lane = task.priority, task.module
+            self.records.remove(queue.ready[lane], task)
+            if not queue.ready[lane]:
+                del queue.ready[lane]
 
     def delete(self, task: TaskRecord) -> None:
         """Remove an ended task for good."""
@@ -133,7 +137,7 @@ class TaskStore(TaskBase[StoredQueue]):
         if task.deaths >= self.policy.spaced_after:
             self.spaced[task.id] = self.records.arguments.read(task)
         else:
-            self.records.add(queue.open_ready(task.priority), task)
+            self.records.add(queue.open_ready(task.priority, task.module), task)
 
     def add_due(self, task: TaskRecord) -> None:
         """Let a new task wait for a slot, behind the earlier tasks of its key."""
@@ -171,16 +175,32 @@ class TaskStore(TaskBase[StoredQueue]):
 
     # -- reads ------------------------------------------------------------------------------------------------------------------
 
+    def look_up(self, task_id: str) -> TaskRecord | None:
+        return self.records.get(task_id) or self.ids.record(task_id, self.clock)
+
     def first_in_line(self, task: TaskRecord) -> TaskRecord:
         """Return the task that holds back a waiting one by its key, or else that one."""
         return self.records.stored(self._lines.first_id(task.key)) if task.key else task
 
-    def next_ready(self, queue: StoredQueue, skipped: Container[str] = ()) -> TaskRecord | None:
-        """Return the task of a queue that starts next, unless its id is `skipped`."""
+    def next_ready(self, queue: StoredQueue, skipped: Container[str | tuple[str, str]] = ()) -> TaskRecord | None:
+        """Return the task of a queue that starts next.
+
+        Args:
+            skipped: The ids of the tasks to leave out, and (name, module) for all tasks of a module.
+        """
         ready = queue.ready
-        if not skipped:
+        if len(ready) <= 1 and not skipped:
             return ready[max(ready)].first() if ready else None
-        return next((task for priority in sorted(ready, reverse=True) for task in ready[priority] if task.id not in skipped), None)
+        best: TaskRecord | None = None
+        for priority, module in sorted(ready, reverse=True):
+            if best is not None and priority < best.priority:
+                break
+            if (queue.name, module) not in skipped:
+                table = ready[priority, module]
+                task = next((each for each in table if each.id not in skipped), None) if skipped else table.first()
+                if task is not None and (best is None or task < best):
+                    best = task
+        return best
 
     def next_delayed(self, queue: StoredQueue) -> TaskRecord | None:
         first = queue.due.first()
@@ -218,7 +238,7 @@ class TaskStore(TaskBase[StoredQueue]):
 
     def rows_beside_tables(self) -> Iterator[tuple[Any, ...]]:
         """Return the rows of all that the tables lack. Any thread may read them."""
-        queues = [(dict(each.counts), sorted(each.ready), each.result_bytes, each.failed_bytes) for each in self.queues.values()]
+        queues = [_counts_row(each) for each in self.queues.values()]
         head = [*self._head(), ("task_tables", self.open_bytes, sorted(self.unchecked), queues)]
         return snapshot_rows(head, map(self.records.arguments.omit, self._in_memory()), "tasks_in_memory")
 
@@ -258,12 +278,17 @@ class TaskStore(TaskBase[StoredQueue]):
         self.open_bytes = open_bytes
         self.unchecked = dict.fromkeys(unchecked)
         for queue, row in zip(self.queues.values(), queues, strict=True):
-            counts, priorities, queue.result_bytes, queue.failed_bytes, *_ = row
+            counts, priorities, queue.result_bytes, queue.failed_bytes, *later = row
             queue.counts = Counter(counts)
             self.result_bytes += queue.result_bytes
             self.failed_bytes += queue.failed_bytes
             for priority in priorities:
                 queue.open_ready(priority)
+            for priority, module in lanes_of_modules(row):
+                queue.open_ready(priority, module)
+            if later:
+                queue.budgeted = Counter(later[1])
+                self.budgeted_bytes += queue.budgeted.total()
 
     def load_tasks(self, tasks: Iterable[TaskRecord]) -> None:
         """Add tasks in any order. Call `loaded` after the last ones."""
@@ -280,6 +305,19 @@ class TaskStore(TaskBase[StoredQueue]):
             self.add(task)
         self._unlined = []
         self.stirred = {}
+
+
+def _counts_row(queue: StoredQueue) -> tuple[Any, ...]:
+    """Return what a commit stores beside the tables of a name."""
+    lanes = sorted(queue.ready)
+    row = dict(queue.counts), [priority for priority, module in lanes if not module], queue.result_bytes, queue.failed_bytes
+    of_modules = [(priority, module) for priority, module in lanes if module]
+    return (*row, of_modules, dict(sorted(queue.budgeted.items()))) if of_modules or queue.budgeted else row
+
+
+def lanes_of_modules(counts_row: list[Any]) -> list[tuple[int, str]]:
+    """Return the keys of `StoredQueue.ready` that have a module, from such a row."""
+    return counts_row[4] if len(counts_row) > 4 else []
 
 
 def _may_expire(task: TaskRecord) -> bool:

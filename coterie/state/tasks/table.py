@@ -7,12 +7,13 @@ from itertools import islice
 
 from coterie.state.commands import NOTHING, Counted, Done, Granted, Refused, Result, Taken
 from coterie.state.limits import BEFORE_FORMAT_8
-from coterie.state.tasks import times
+from coterie.state.tasks import failures, ids, times
 from coterie.state.tasks.attempts import RunningAttempt
-from coterie.state.tasks.base import UNTIMED, TaskAssigned
+from coterie.state.tasks.base import UNTIMED, TaskAssigned, TaskTrouble
 from coterie.state.tasks.commands import (
     ENDED,
     MAX_STEP,
+    RECENTLY_USED,
     AdvanceTasks,
     ChangeTasks,
     EndAttempt,
@@ -26,6 +27,7 @@ from coterie.state.tasks.queue import Worker
 from coterie.state.tasks.records import StoredQueue
 from coterie.state.tasks.scheduler import Scheduler
 from coterie.state.tasks.store import TaskStore
+from coterie.state.work_origin import CONTINUES, NEW
 
 
 class TaskTable(TaskStore):
@@ -52,9 +54,16 @@ class TaskTable(TaskStore):
         task_id, name, arguments, key, due, time, trace = command[:7]
         before = self.records.find(task_id)
         if before is not None and before.state != "cancelled":
-            return NOTHING if before.name == name else Taken(before.name)
+            return NOTHING if ids.is_repeat(command, before) else Taken(before.name)
         task = TaskRecord(0, task_id, name, arguments, "delayed", time, max(due, time), key, trace=trace)
         task.label, task.headers, task.priority, task.expires, task.timeout, task.queue = command[7:13]
+        task.module, task.call, task.id_lifetime = command.module, command.call, command.id_lifetime
+        if command.call and (is_repeat := self.ids.compare(command)) is not None:
+            if is_repeat and command.standing == CONTINUES:  # An actor doesn't learn the outcome, so it can't log this itself.
+                self.changed(TaskTrouble(task, f"was not enqueued, because its id {RECENTLY_USED}"))
+            return NOTHING if is_repeat else Taken()
+        if self.budgeted_bytes >= self.limits.backlog_bytes and (refusal := self._refusal_for_failures(command, task)) is not None:
+            return refusal
         if self.open_bytes + task.size > self.limits.backlog_for(command.standing):
             count = sum(queue.counts["delayed"] + queue.counts["waiting"] for queue in self.queues.values())
             is_fixed = self.limits == BEFORE_FORMAT_8
@@ -66,6 +75,8 @@ class TaskTable(TaskStore):
             queue.prioritized = True
         if before is not None:
             self.delete(before)
+        if command.call:
+            self.ids.free(task_id)  # Its time is over, but the leader may not have removed it yet.
         self.records.arguments.add(task)
         if due > time:
             task.order = self.next_order()
@@ -73,6 +84,19 @@ class TaskTable(TaskStore):
         else:
             self.add_due(task)
         return Done(index)
+
+    def _refusal_for_failures(self, command: Enqueue, task: TaskRecord) -> Refused | None:
+        """Refuse new work of the function that has most in the full budget."""
+        queue = self.queues.get(task.name)
+        if command.standing != NEW or command.accepted or queue is None or not (own := queue.budgeted[failures.function_of(task)]):
+            return None
+        if own < failures.largest_share(self.queues.values()).size:
+            return None
+        share = failures.Share(own, task.name, failures.function_of(task))
+        return Refused(
+            f"failed tasks have {self.budgeted_bytes} bytes, the limit is {self.limits.backlog_bytes}, and {share.describe()} has most "
+            f"of them ({own}); correct its failure and run `coterie tasks retry`, run `coterie tasks delete`, or raise backlog_size"
+        )
 
     def work(self, command: Work, index: int) -> Result:
         if isinstance(queue := self._queue(command.task), Refused):
@@ -84,7 +108,7 @@ class TaskTable(TaskStore):
         lent = max(0, min(command.lent, command.slots))
         rest = (*options, command.function, command.queue, command.pool, command.hooks, command.overdue, command.ahead)
         worker = Worker(command.node, command.process, command.slots - lent, command.ttl, command.timeout, index, since, *rest)
-        worker = worker._replace(lent=lent, awaited=command.awaited)
+        worker = worker._replace(lent=lent, awaited=command.awaited, module=command.module)
         self.add_worker(queue, worker, command.pool_slots)
         queue.adopt_options()
         if before is None and self.spaced and not self.settles_at:
@@ -139,7 +163,9 @@ class TaskTable(TaskStore):
     def change(self, command: ChangeTasks, index: int) -> Result:
         if command.task_id and command.action not in ("pause", "resume"):
             task = self.records.find(command.task_id)
-            if task is None or not self._change(command, task):
+            if task is None:
+                return Counted(int(command.action == "delete" and self.ids.free(command.task_id)))
+            if not self._change(command, task):
                 return Counted(0)
             return Counted(1, began=command.action == "cancel" and task.attempt > 0)
         queues = [queue for queue in self.queues.values() if command.name in ("", queue.name)]

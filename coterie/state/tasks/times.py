@@ -1,4 +1,4 @@
-"""Follows the leader's time: delays, expiry, head starts and `keep`.
+"""Follows the leader's time: delays, expiry, head starts, `keep` and ids.
 
 Other commands carry the time of their sender, whose clock may be wrong. So a period that such a command begins counts from the
 leader's next `AdvanceTasks`.
@@ -30,7 +30,7 @@ EXPIRED: Final = "it expired before it could start"
 
 def advance_at(store: TaskStore) -> float:
     """Return when the leader must propose `AdvanceTasks`, in milliseconds since 1970."""
-    times = [store.settles_at if store.settles_at > 0 else math.inf]
+    times = [store.settles_at if store.settles_at > 0 else math.inf, store.ids.trim_at]
     for queue in store.queues.values():
         if queue.counts["delayed"] and (due := queue.due.first()) is not None:
             times.append(due[0])
@@ -56,6 +56,7 @@ def advance(store: TaskStore, time: int) -> bool:
     _time_head_starts(store, time)
     left = _release_delayed(store, time, left)
     left = _forget_results(store, time, left)
+    left -= store.ids.trim(time, left)
     return left < MAX_STEP
 
 
@@ -138,6 +139,7 @@ def _forget_results(store: TaskStore, time: int, left: int) -> int:
             oldest = queue.results.first()
             if oldest is not None and oldest.order <= queue.stamps[0].order:
                 store.delete(oldest)
+                store.ids.keep(oldest, time)
                 left -= 1
             else:
                 queue.stamps.popleft()

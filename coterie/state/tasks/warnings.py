@@ -6,8 +6,9 @@ The role `read` sees warnings, so they contain no arguments, results or error te
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from itertools import islice
+from itertools import combinations, islice
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
@@ -17,9 +18,10 @@ from coterie.proto import warning_kinds
 from coterie.proto.status_warnings import Kind, StatusWarning
 from coterie.state.earlier.store import EarlierQueue
 from coterie.state.tables import Table
+from coterie.state.tasks import failures
 from coterie.state.tasks.arguments import HEAD_BYTES
 from coterie.state.tasks.base import TaskBase
-from coterie.state.tasks.commands import CELERY, TaskRecord, is_celery
+from coterie.state.tasks.commands import CELERY, DJANGO, TaskRecord, is_celery, modules_match
 from coterie.state.tasks.queue import Worker
 from coterie.state.tasks.records import StoredQueue
 
@@ -32,8 +34,8 @@ LONG_WAIT: Final = 300.0  # seconds
 NEARLY_FULL: Final = 0.8  # of `backlog_size`
 RECENT_DROP: Final = 900.0  # seconds for which the status warns of dropped tasks and results
 
+MANY_FAILED: Final = 0.5  # The status warns when failed tasks have this share of their budget.
 DEFAULT_QUEUE: Final = "default"
-DJANGO: Final = "django:"  # begins the name of a queue of Django, which is django:BACKEND:QUEUE
 UNNAMED: Final = frozenset({"", "?"})  # as `Worker.function`: from version 0.2.0, or the process can't tell
 MOST_NAMES: Final = 3  # functions with the same trouble that each get a warning. More share one
 MOST_WARNINGS: Final = 20
@@ -99,10 +101,24 @@ def findings(table: AnyTasks, status: TaskQueueStatus, overdue: Sequence[Overdue
 
 def _stuck(table: AnyTasks, queue: TaskQueueStatus, served: Collection[str]) -> Iterator[tuple[str, int, str]]:
     """Yield why the tasks of a name don't start."""
-    if queue.oldest is None or (queue.oldest < LONG_WAIT and (queue.workers or queue.paused)):
-        return
-    kind, why = _other_url(table, queue) or _obstacle(queue, served)
-    yield kind, queue.waiting, f"waiting, the oldest for {brief_duration(queue.oldest)}, {why}"
+    if queue.workers and (modules := _modules_without_worker(table.queues[queue.name])):
+        names = _some([repr(each) for each in sorted(modules)[:MOST_NAMES]], len(modules))
+        remedy = f"start a worker that has it, give a moved function name={queue.name!r}, or cancel the tasks"
+        yield "module", modules.total(), f"waiting for the function in {names}, while all workers have that of another module; {remedy}"
+    elif queue.oldest is not None and (queue.oldest >= LONG_WAIT or not (queue.workers or queue.paused)):
+        kind, why = _other_url(table, queue) or _obstacle(queue, served)
+        yield kind, queue.waiting, f"waiting, the oldest for {brief_duration(queue.oldest)}, {why}"
+
+
+def _modules_without_worker(queue: AnyQueue) -> Counter[str]:
+    """Count the waiting tasks that no worker of their name may run, by module."""
+    counts = Counter[str]()
+    if isinstance(queue, StoredQueue):
+        served = {worker.module for worker in queue.living}
+        for (_, module), tasks in queue.ready.items():
+            if not any(modules_match(module, each) for each in served):
+                counts[module] += len(tasks)
+    return counts
 
 
 def _other_url(table: AnyTasks, queue: TaskQueueStatus) -> tuple[str, str] | None:
@@ -171,7 +187,9 @@ def _workers(queue: AnyQueue, status: TaskQueueStatus) -> Iterator[tuple[str, in
     if status.functions > 1:
         places = {worker.function: worker for worker in workers if worker.function not in UNNAMED}
         each = [f"{function} in {_process(worker.node, worker.process)}" for function, worker in islice(places.items(), MOST_NAMES)]
-        text = f"different functions have this name, and each may get the other's tasks: {_some(each, len(places))}"
+        may_mix = any(modules_match(first.module, second.module) for first, second in combinations(places.values(), 2))
+        harm = "each may get the other's tasks" if may_mix else "they share its options and its limit"
+        text = f"different functions have this name, and {harm}: {_some(each, len(places))}"
         yield "functions", len(places), f"{text}; give each its own name, or finish the deploy"
     if status.options > 1:
         other = next(worker for worker in workers if options_of(worker) != options_of(workers[0]))
@@ -187,11 +205,12 @@ def _workers(queue: AnyQueue, status: TaskQueueStatus) -> Iterator[tuple[str, in
 def _dropped(table: AnyTasks, queue: AnyQueue, now: int) -> Iterator[tuple[str, int, str]]:
     totals, room = queue.totals, f"together may have {table.limits.ended_bytes >> 20} MiB"
     if totals["dropped"] and now - totals["dropped_at"] < 1000 * RECENT_DROP:
-        text = f"failed and dropped for lack of space, since all failed tasks {room}"
+        whose = "all failed messages of Celery" if is_celery(queue.name) else "all failed tasks"
+        text = f"failed and dropped for lack of space, since {whose} {room}"
         yield "dropped", totals["dropped"], f"{text}; retry or delete the others"
     # Celery's results are elsewhere. Its ids only cover a retried publish, which takes seconds.
     if totals["evicted"] and not is_celery(queue.name) and now - totals["evicted_at"] < 1000 * RECENT_DROP:
-        text = f"results were dropped early, and their ids no longer prevent a second enqueue, since all results {room}"
+        text = f"results were dropped early, since all results {room}"
         yield "evicted", totals["evicted"], f"{text}; lower keep, or return less"
 
 
@@ -226,6 +245,18 @@ def warnings(found: Iterable[Finding], open_bytes: int, limit: int) -> tuple[Sta
             )
         )
     return tuple(texts)
+
+
+def many_failed(table: AnyTasks) -> Iterator[StatusWarning]:
+    """Warn long before the budget of failed tasks refuses new work."""
+    used, limit = table.budgeted_bytes, table.limits.backlog_bytes
+    if used and used >= MANY_FAILED * limit:
+        share = failures.largest_share(table.queues.values())
+        when = "is refused" if used >= limit else "will be refused at 100 %"
+        yield warning_kinds.TOO_MANY_FAILED_TASKS(
+            f"failed tasks have {used:,} of {limit:,} bytes ({100 * used // limit} %), and {share.describe()} has most of them "
+            f"({share.size:,}), so its new work {when}; retry or delete them, or raise backlog_size"
+        )
 
 
 def warning(finding: Finding) -> StatusWarning:

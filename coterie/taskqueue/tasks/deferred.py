@@ -15,7 +15,7 @@ from collections.abc import Callable, Generator, Iterable, Sequence
 from contextvars import ContextVar
 from typing import Final, NamedTuple
 
-from coterie.actors.errors import BatchFailed, Indeterminate, InvalidRequest, Overloaded, UnknownTask, describe
+from coterie.actors.errors import BatchFailed, IdConflict, Indeterminate, InvalidRequest, Overloaded, UnknownTask, describe
 from coterie.actors.host_process import forks
 from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.orm.transactions import TRANSACTIONS
@@ -24,7 +24,7 @@ from coterie.sdk.calls.run import CURRENT
 from coterie.sdk.link import Link, batching
 from coterie.state import checks, codec, commands
 from coterie.state.messages import MAX_BATCH
-from coterie.state.tasks.commands import Enqueue, is_celery
+from coterie.state.tasks.commands import Enqueue, id_conflict, is_celery
 from coterie.taskqueue.tasks import duplicates
 from coterie.transport.interruptions import is_interruption
 
@@ -360,7 +360,7 @@ def _sending(tasks: Sequence[Deferred]) -> Steps:
                 len(under_way) >= WINDOW or under_way[0].settled.done or any(not keys.isdisjoint(each.keys) for each in under_way)
             ):
                 yield under_way[0].settled
-                errors = (task.error for task in under_way.popleft().tasks if not isinstance(task.error, InvalidRequest))
+                errors = (task.error for task in under_way.popleft().tasks if not isinstance(task.error, (InvalidRequest, IdConflict)))
                 error = error or next(filter(None, errors), None)
             if error is not None:
                 break
@@ -432,7 +432,8 @@ def refusal(name: str, task_id: str, outcome: bytes | BaseException, queue: str 
     if isinstance(result, commands.Refused):
         return Overloaded(f"{_subject(name, queue)} was not enqueued: {result.text}", reason="tasks_full")
     if isinstance(result, commands.Taken):
-        return InvalidRequest(f"{_subject(name, queue)}: id={task_id!r} belongs to a task of {result.node!r}; use another id")
+        kind = InvalidRequest if is_celery(queue) else IdConflict
+        return kind(f"{_subject(name, queue)}: {id_conflict(task_id, queue or name, result.node)}")
     return None
 
 

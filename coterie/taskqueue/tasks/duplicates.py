@@ -1,4 +1,4 @@
-"""Warns of an `enqueue` whose id belongs to a failed task, or to the calling one.
+"""Warns of an `enqueue` whose id belongs to a failed, a long finished or the calling task.
 
 Other duplicates are what an id is for. The replicated result is the same for all of them, so the caller reads the task from its node.
 """
@@ -18,7 +18,7 @@ from coterie.sdk.link import Link
 from coterie.state.codec import encode_result
 from coterie.state.commands import Done
 from coterie.state.messages import StateRead
-from coterie.state.tasks.commands import decode_task
+from coterie.state.tasks.commands import RECENTLY_USED, decode_task
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 from coterie.transport.logs import Log
 
@@ -50,7 +50,7 @@ def reporting(duplicates: Sequence[Duplicate]) -> Generator[LightFuture]:
     others = []
     for each in duplicates:
         if each.is_caller:
-            _warn(each, "the calling task; give the next task another id, or raise Retry to run this one again")
+            _warn(each, "belongs to the calling task; give the next task another id, or raise Retry to run this one again")
         else:
             others.append(each)
     for start in range(0, len(others), WINDOW):
@@ -69,9 +69,11 @@ def _reporting_failed(duplicates: Sequence[Duplicate]) -> Generator[LightFuture]
         yield answered
         task = decode_task(read.get())
         if task is not None and task.state == "failed":
-            _warn(each, "a failed task; run `coterie tasks retry` or `coterie tasks delete` with that id, or use another id")
+            _warn(each, "belongs to a failed task; run `coterie tasks retry` or `coterie tasks delete` with that id, or use another id")
+        elif task is not None and task.is_gone:
+            _warn(each, RECENTLY_USED)
 
 
-def _warn(duplicate: Duplicate, owner: str) -> None:
+def _warn(duplicate: Duplicate, reason: str) -> None:
     if (held := _warnings.held_back((duplicate.id, duplicate.is_caller))) is not None:
-        LOG.warning("task %r: enqueue did nothing, because id=%r belongs to %s%s", duplicate.name, duplicate.id, owner, not_logged(held))
+        LOG.warning("task %r: enqueue did nothing, because id=%r %s%s", duplicate.name, duplicate.id, reason, not_logged(held))

@@ -21,13 +21,14 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from coterie.actors.errors import CoterieError, InvalidRequest, RejectRecord, Retry, describe
+from coterie.actors.errors import FINAL_FOR_TASKS, CoterieError, IdConflict, RejectRecord, Retry, describe
 from coterie.actors.sender import Attempt
 from coterie.sdk.calls.core import Call
 from coterie.sdk.calls.run import CURRENT, Run
 from coterie.state import checks
 from coterie.state.messages import random_id
-from coterie.state.tasks.commands import HOOK_PREFIX, Assignment, Enqueue, Progress, TaskRecord
+from coterie.state.tasks.commands import HOOK_PREFIX, Assignment, Enqueue, Progress, TaskRecord, id_conflict
+from coterie.state.tasks.ids import is_repeat
 from coterie.taskqueue.tasks.invocation import Scope, explain
 from coterie.taskqueue.tasks.task import AnyTask, local_run
 from coterie.transport.interruptions import raise_if_interrupted
@@ -86,13 +87,14 @@ class _Eager:
         self._error: BaseException | None = None  # The task has failed permanently with this error.
         self._record = TaskRecord(0, command.id, command.task, command.arguments, "waiting", command.time, command.due, command.order_key)
         earlier = mode.records.get(command.id)
-        self._is_new = earlier is None or earlier.state == "cancelled"
+        self._is_new = earlier is None or earlier.state == "cancelled" or (earlier.state == "succeeded" and not task.options.keep)
         if self._is_new:
             self._change(trace=command.trace, label=command.label, headers=command.headers, priority=command.priority)
+            self._change(module=command.module, call=command.call)
             if 0 < command.expires <= command.time:
                 self._end("cancelled", error="it expired before it could start", arguments=b"")
-        elif earlier is not None and earlier.name != command.task:
-            raise InvalidRequest(f"task {command.task!r}: id={command.id!r} belongs to a task of {earlier.name!r}; use another id")
+        elif earlier is not None and not is_repeat(command, earlier):
+            raise IdConflict(f"task {command.task!r}: {id_conflict(command.id, command.task, earlier.name)}")
 
     @property
     def is_open(self) -> bool:
@@ -174,7 +176,7 @@ class _Eager:
         text = explain(error)
         failures = record.failures + (not isinstance(error, Retry))
         self._change(state="waiting", run=None, error=text, failures=failures, result=self._task._notes(record, error) or record.result)
-        if isinstance(error, RejectRecord) or failures > self._task.options.retries:
+        if isinstance(error, FINAL_FOR_TASKS) or failures > self._task.options.retries:
             LOG.error("%s failed in attempt %d: %s", str(call), record.attempt, text, exc_info=error)
             self._error = error
             self._end("failed")

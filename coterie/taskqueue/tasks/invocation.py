@@ -16,7 +16,7 @@ from functools import partial
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
-from coterie.actors.errors import CoterieError, RejectRecord, Retry, RunLost, UndecodablePayload, describe, meaning
+from coterie.actors.errors import FINAL_FOR_TASKS, CoterieError, Retry, RunLost, UndecodablePayload, describe, meaning
 from coterie.actors.host_process import forks
 from coterie.actors.orm.databases import FreshConnections, like_a_request
 from coterie.actors.runtime.durations import seconds
@@ -281,11 +281,11 @@ class Invocation:
                 return Ending(Outcome.POSTPONED, error=text, after=None if error.after is None else seconds(error.after))
             except ValueError as invalid:
                 text = _storable(f"Retry(after={error.after!r}): {invalid}")
-        last = isinstance(error, RejectRecord) or call.task.failures >= call.options.retries
+        last = isinstance(error, FINAL_FOR_TASKS) or call.task.failures >= call.options.retries
         then = "it is kept for `coterie tasks retry`" if last else "it will be retried"
         log = self._log.error if last else self._log.warning
         log("%s failed in attempt %d, and %s: %s", str(call), call.attempt, then, text, exc_info=error)
-        return Ending(Outcome.REJECTED if isinstance(error, RejectRecord) else Outcome.RAISED, error=text)
+        return Ending(Outcome.REJECTED if isinstance(error, FINAL_FOR_TASKS) else Outcome.RAISED, error=text)
 
 
 def _is_failure(error: BaseException) -> bool:

@@ -16,7 +16,7 @@ from coterie.sdk.calls.core import STOPPED, UNSTARTED, Ending, Execution, LocalP
 from coterie.sdk.holder import HolderLease
 from coterie.state.messages import TaskChanges
 from coterie.state.ownership import node_of
-from coterie.state.tasks.commands import Outcome, Progress, TaskRecord, decode_tasks
+from coterie.state.tasks.commands import Outcome, Progress, TaskRecord, decode_tasks, modules_match
 from coterie.taskqueue.tasks.attempts import Attempt
 from coterie.taskqueue.tasks.reports import Reports
 from coterie.taskqueue.tasks.slots import Slots
@@ -74,10 +74,12 @@ class TaskRuns:
         registration = self.slots.registrations[task.name]
         attempt = Attempt(self, task, registration.options)
         self._reports.open[task.id, attempt.token] = attempt
-        if self.runner.leaving:  # The state still has an earlier registration, so the task would keep coming back.
+        # The state lacks the module of a registration that it has applied before format 15.
+        is_unwanted = self.runner.leaving or not modules_match(task.module, registration.options.module)
+        if is_unwanted:  # The state still has an earlier registration, so the task would keep coming back.
             registration.recalled = True
             self.slots.send_again(registration)
-        if self.runner.leaving or attempt.assignment.cancelled:
+        if is_unwanted or attempt.assignment.cancelled:
             self.runner.finish(attempt, UNSTARTED)
             return
         # If the leader sends an expired task again, the clock of this process is wrong.

@@ -288,6 +288,7 @@ class Slots:
             ahead=registration.ahead if may_reserve else 0,
             lent=lent,
             awaited=self._awaited(registration) if registration.recursive else (),
+            module=options.module,
         )
         return work._replace(slots=LEAVING, overdue=(), ahead=0, awaited=()) if self._runner.leaving else work
 

@@ -21,13 +21,14 @@ from coterie.actors.host_process.contexts import Assignment
 from coterie.actors.runtime import LightFuture, clock, run_in_thread
 from coterie.actors.runtime.arguments import plain
 from coterie.actors.runtime.durations import seconds
+from coterie.actors.sender import digest_of_caller
 from coterie.actors.tracing import TRACING
 from coterie.sdk.actor_call import refuse_bypass
 from coterie.sdk.calls import notes, wrappers
 from coterie.sdk.calls.core import TaskOptions
 from coterie.sdk.calls.hooks import INTEGRATIONS, Arguments, FailureCodec, Hooks, check_hook, fits, replaces
 from coterie.sdk.calls.run import CURRENT, Run
-from coterie.sdk.calls.signatures import body_runs, fingerprint, name_of, signature_of
+from coterie.sdk.calls.signatures import body_runs, fingerprint, importable_module, name_of, signature_of
 from coterie.sdk.holder import Flag, Item
 from coterie.sdk.link import Link
 from coterie.sdk.link.batching import Batcher, Combiner
@@ -35,6 +36,7 @@ from coterie.sdk.shared.number_checks import Numbers
 from coterie.state import checks, work_origin
 from coterie.state.messages import random_id
 from coterie.state.ownership import Owned
+from coterie.state.remembered_ids import ID_LIFETIME
 from coterie.state.tasks.commands import HOOK_PREFIX, MAX_HOOKS, MAX_PRIORITY, MAX_SHORT, Enqueue, TaskRecord, Work
 from coterie.taskqueue.tasks import deferred, duplicates, eager_mode, task_spans, waits
 from coterie.taskqueue.tasks.deferred import Deferred, adefer, defer, refusal
@@ -72,6 +74,15 @@ def options_of(name: str, **given: object) -> TaskOptions:
     options = TaskOptions(plain(name), **option_values(name, given))
     checks.check(Work(options.name, "node", "process", options.concurrency, options.ttl))
     return options
+
+
+def options_for(function: Callable[..., object], name: str | None, keep: Duration | None, **given: object) -> TaskOptions:
+    """Like `options_of`, with the defaults for a name and a `keep` that are None."""
+    if keep is not None:
+        given["keep"] = keep
+    options = options_of(name or getattr(function, "__name__", type(function).__name__), **given)
+    module = "" if name else importable_module(function)[-MAX_SHORT:]
+    return options._replace(module=module, id_lifetime=ID_LIFETIME if keep is None else 0)
 
 
 class Task[**P, R, T]:
@@ -210,7 +221,7 @@ class Task[**P, R, T]:
         """Return this task with options for `enqueue`.
 
         Args:
-            id: Makes `enqueue` safe to repeat. It returns the existing task while that waits, runs or has failed, and while its result is kept.
+            id: Makes `enqueue` safe to repeat. The same call returns the existing task for 20 hours, or as the function's `keep` says.
             key: Tasks with the same key run one at a time and in order, even if their functions differ.
             delay: The time after `enqueue` at which the task is due, such as "24h".
             run_after: The same as a moment, with a time zone.
@@ -269,6 +280,7 @@ class Task[**P, R, T]:
         Raises:
             TypeError, InvalidRequest, PayloadTooLarge: The arguments don't fit the function, or a limit.
             HookFailed: A `before_enqueue` hook has raised.
+            IdConflict: The `id` belongs to a task with other arguments, or of another function.
             NoQuorum, Overloaded, DiskFull: The task was not enqueued.
             Indeterminate: The task may or may not run. With `using(id=…)`, you can safely enqueue it again.
         """
@@ -329,28 +341,30 @@ class Task[**P, R, T]:
 
     def _stamped(self, command: Enqueue) -> Enqueue:
         """Return the command with the times for sending it now."""
-        return self._created(command.id, command.arguments, command.trace, command.headers)
+        return self._created(command.id, command.arguments, command.call, command.trace, command.headers)
 
-    def _created(self, task_id: str, arguments: bytes, trace: str, headers: dict[str, str] | None) -> Enqueue:
+    def _created(self, task_id: str, arguments: bytes, call: bytes, trace: str, headers: dict[str, str] | None) -> Enqueue:
         now, using = int(time.time() * 1000), self._using
         due = max(now + math.ceil(using.delay * 1000), math.ceil(using.run_after * 1000))
         expires = now + math.ceil(using.expires * 1000) if using.expires else math.ceil(using.expires_at * 1000)
         later = using.label, headers, using.priority, expires, using.timeout, self._queue, work_origin.of_caller()
-        return Enqueue(task_id, self.name, arguments, using.key, due, now, trace, *later)
+        newest = self.options.module, work_origin.is_accepted(), call, self.options.id_lifetime if call else 0
+        return Enqueue(task_id, self.name, arguments, using.key, due, now, trace, *later, *newest)
 
     def _command(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> contextlib.AbstractContextManager[Enqueue]:
         """Create the command, and trace the block that sends it."""
         using = self._using
         arguments, task_id = self.codec().encode(using.first + args, kwargs), using.id or random_id()
         waits.wants(CURRENT.get(None), task_id)
+        call = digest_of_caller(self.codec().meaning(using.first + args, kwargs, arguments)) if using.id else b""
         if TRACING.refresh():
-            return self._traced(task_id, arguments)
-        return contextlib.nullcontext(self._created(task_id, arguments, "", self._headers()))
+            return self._traced(task_id, arguments, call)
+        return contextlib.nullcontext(self._created(task_id, arguments, call, "", self._headers()))
 
     @contextlib.contextmanager
-    def _traced(self, task_id: str, arguments: bytes) -> Iterator[Enqueue]:
+    def _traced(self, task_id: str, arguments: bytes, call: bytes) -> Iterator[Enqueue]:
         with task_spans.enqueuing(self.name, self._using.label, task_id) as context:
-            yield self._created(task_id, arguments, context, self._headers())
+            yield self._created(task_id, arguments, call, context, self._headers())
 
     def _headers(self) -> dict[str, str] | None:
         """Return the application's headers, and those for tracing that fit beside them."""

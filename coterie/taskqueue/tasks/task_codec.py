@@ -26,6 +26,7 @@ from coterie.sdk.calls import wrappers
 from coterie.sdk.calls.annotations import RESULT, Annotations
 from coterie.sdk.calls.signatures import name_of, signature_of
 from coterie.sdk.payloads import renames
+from coterie.sdk.payloads.meaning import meaning_of_call
 from coterie.sdk.payloads.numbering import numbering_of
 from coterie.sdk.payloads.shapes import Shape, has_fields, is_typed_dict
 from coterie.sdk.payloads.unset import mark_unset, unset_fields, warn_of_size
@@ -214,6 +215,10 @@ class TaskCodec:
             return longer
         warn_of_size(f"a call of the {self._subject}")
         return data
+
+    def meaning(self, args: tuple[object, ...], kwargs: Mapping[str, object], data: bytes) -> bytes:
+        """Return bytes that are equal for equal calls. `data` is the encoded call."""
+        return meaning_of_call(self._name, self._signature, args, kwargs, data)
 
     def encode_values(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> bytes:
         """Encode the arguments of a call.

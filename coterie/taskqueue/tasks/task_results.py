@@ -85,7 +85,8 @@ class TaskResult[R]:
         Raises:
             TaskFailed: The task has failed for good. `TaskCancelled` is a subclass.
             TaskTimeout: The task has not ended in time. It continues. Without an answer at the end, this is also a `NoQuorum` or `Overloaded`.
-            UnknownTask: The cluster has no such task, or no longer keeps its result.
+            AlreadyApplied: The task has succeeded and its id still counts, but its result has gone.
+            UnknownTask: The cluster has no such task, or no longer keeps anything of it.
         """
         until = _deadline(timeout)
         self._send()
@@ -214,6 +215,10 @@ class TaskResult[R]:
         return task
 
     def _value(self, task: TaskRecord) -> R:
+        if task.is_gone:
+            raise errors.AlreadyApplied(
+                f"task {task.id!r} has succeeded, but {task.error}; read it earlier, or raise the function's `keep`"
+            )
         what = f"task {task.label or task.name} ({task.id})"
         if task.state == "cancelled":
             raise errors.TaskCancelled(f"{what} was cancelled: {task.error}" if task.error else f"{what} was cancelled")

@@ -11,7 +11,7 @@ from datetime import UTC, date, datetime
 
 import pytest
 
-from coterie import Cluster, InvalidRequest, RejectRecord, Retry, TaskCancelled, TaskFailed, current_run
+from coterie import Cluster, IdConflict, InvalidRequest, RejectRecord, Retry, TaskCancelled, TaskFailed, current_run
 from coterie.testing import eager, in_memory
 
 tenant = ContextVar("tenant", default="")
@@ -123,11 +123,13 @@ def test_ids_and_expiry_hold(cluster):
     def note(number: int) -> None:
         calls.append(number)
 
-    for number in (1, 2):
-        note.using(id="once").enqueue(number)
+    note.using(id="once").enqueue(1)
+    note.using(id="once").enqueue(number=1)
+    with pytest.raises(IdConflict, match="other arguments"):
+        note.using(id="once").enqueue(2)
     with pytest.raises(TaskCancelled, match="expired"):
         note.using(expires=datetime(2020, 1, 1, tzinfo=UTC)).enqueue(3).result()
-    with pytest.raises(InvalidRequest, match="belongs to a task of 'note'"):
+    with pytest.raises(IdConflict, match="belongs to a task of 'note'"):
         cluster.task(name="other")(lambda: None).using(id="once").enqueue()
     assert calls == [1]
 

@@ -13,6 +13,7 @@ import pytest
 
 from coterie import (
     AsyncCluster,
+    IdConflict,
     InvalidRequest,
     PayloadTooLarge,
     RejectRecord,
@@ -243,7 +244,7 @@ def test_threads_that_enqueue_together_each_get_their_own_outcome(cluster):
     def enqueue(number):
         try:
             return doubled.using(id=f"together-{number}").enqueue(number)
-        except InvalidRequest as error:
+        except IdConflict as error:
             return str(error)
 
     for number in range(0, 200, 10):

@@ -184,12 +184,14 @@ class TaskChecks:
             kernel.require(self._epoch > 0 or not self.calls(task.id), f"task expiry: {task.id} has expired after its start")
 
     def _check_kept(self, state: SharedState, earlier: dict[str, TaskRecord]) -> None:
-        """Check that ended tasks go only after `keep`, or when their own budget is used up."""
+        """Check that results go only after `keep` or at their budget, and that failed tasks stay."""
         for task in [task for task in earlier.values() if task.id not in self._records]:
             failed, age = task.state == "failed", self._kernel.now - self._ended[task.id]
             keep = min(state.tasks.queues[task.name].keep, self._keeps.get(task.name, math.inf))
             if not failed and age + LATE_COMMAND >= keep / 1000:
                 continue
+            if task.budgeted:
+                self._kernel.fail(f"task lost: {task.id}, which has failed, is deleted to make room")
             used = {kind: sum(each.size for each in earlier.values() if each.state in kind) for kind in ("failed", "succeeded cancelled")}
             if used["failed" if failed else "succeeded cancelled"] <= state.tasks.limits.ended_bytes:
                 promise = "harm" if sum(used.values()) > state.tasks.limits.ended_bytes else "answer"

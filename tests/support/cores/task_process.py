@@ -86,10 +86,11 @@ class Upgraded(Process):
             return answer
         return super()._ask(message)
 
-    def give(self, task_id, name="task", expires=0, timeout=0.0, failures=0, **run):
+    def give(self, task_id, name="task", expires=0, timeout=0.0, failures=0, module="", **run):
         self.token = getattr(self, "token", 10) + 1
         assignment = Assignment("n1", "p", self.token, 10.0, timeout, 0, **run)
         task = TaskRecord(self.token, task_id, name, b"", "running", 0, 0, attempt=1, run=assignment, expires=expires, failures=failures)
+        task.module = module
         self.runs.changed(TaskChanges(msgspec.msgpack.encode([task]), (), False, True))
         self.run(0.0)
 

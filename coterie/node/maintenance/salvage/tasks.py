@@ -18,11 +18,12 @@ from coterie.node.maintenance.salvage.losses import Loss
 from coterie.node.maintenance.salvage.part import Part, Remains
 from coterie.state.commands import Command
 from coterie.state.state import SharedState
-from coterie.state.tables import number_key, text_key, unpack
+from coterie.state.tables import number_key, unpack
 from coterie.state.tasks.arguments import ARGUMENTS, MAX_INLINE
 from coterie.state.tasks.commands import ENDED, HOOK_PREFIX, MAX_PRIORITY, EndAttempt, TaskRecord, TaskState, decode_tasks
 from coterie.state.tasks.lines import LINKS
-from coterie.state.tasks.records import DUE, EXPIRING, ORDER_BYTES, PLACES, TASKS
+from coterie.state.tasks.records import DUE, EXPIRING, ORDER_BYTES, PLACES, TASKS, lane_key
+from coterie.state.tasks.store import lanes_of_modules
 from coterie.state.tasks.table import TaskTable
 
 PLACEHOLDER: Final = "\0lost"  # A placeholder for a lost task has this `trace`, which the task of its hook inherits.
@@ -36,11 +37,19 @@ class Tasks(Part):
         super().__init__(old, state)
         assert isinstance(state.tasks, TaskTable)
         self._tasks = state.tasks
-        self._names = {text_key(name): name for name in state.tasks.queues}
+        # This maps the digest in the name of a table to the name of its tasks and to their module.
+        self._lanes = {lane_key(name, module): (name, module) for name, module in self._modules()}
         self._lost: dict[str, TaskRecord] = {}  # This dict holds the placeholders for lost tasks, as they were first created.
         # This counts each table's rows that are not found yet.
         self._unnamed = Counter({table: count for table, count in old.counts.items() if table[:1] == TASKS.letter})
         self._unmatched: dict[str, None] = {}  # For these tasks, a reported end has matched no attempt.
+
+    def _modules(self) -> Iterator[tuple[str, str]]:
+        """Yield each name with "", and with each module that has waiting tasks."""
+        yield from ((name, "") for name in self._tasks.queues)
+        for row in self._old.beside["task_tables"]:
+            for name, counts in zip(self._tasks.queues, row[2], strict=True):
+                yield from ((name, module) for _, module in lanes_of_modules(counts))
 
     def load(self) -> Iterator[None]:
         old = self._old
@@ -103,9 +112,9 @@ class Tasks(Part):
                 self._unnamed[table] -= 1
                 state = STATES.get(table[-1], "waiting")
                 order = int.from_bytes(place[-ORDER_BYTES:])
-                task = TaskRecord(
-                    order, key.decode(), self._names[table[1:-1]], old.get(ARGUMENTS.letter + key) or b"", state, 0, 0, trace=PLACEHOLDER
-                )
+                name, module = self._lanes[table[1:-1]]
+                task = TaskRecord(order, key.decode(), name, old.get(ARGUMENTS.letter + key) or b"", state, 0, 0, trace=PLACEHOLDER)
+                task.module = module
                 task.priority = 0 if table[-1] in STATES else table[-1] - MAX_PRIORITY
                 task.due = NEVER if state == "delayed" else 0
                 found[task.id] = task
@@ -161,7 +170,7 @@ class Tasks(Part):
                 tasks.leave_line(task)
             yield Loss("tasks", task.name, task.id, "its result is lost" if was_result else f"this {task.state} task or message is lost")
         for table, count in (+self._unnamed).items():
-            yield Loss("tasks", self._names[table[1:-1]], "", f"{STATES.get(table[-1], 'waiting')} tasks or messages are lost: {count}")
+            yield Loss("tasks", self._lanes[table[1:-1]][0], "", f"{STATES.get(table[-1], 'waiting')} tasks or messages are lost: {count}")
         for task in map(tasks.records.find, self._unmatched):
             if task is not None and task.state not in ENDED:
                 yield Loss("tasks", task.name, task.id, "the end of an attempt may be lost, so it may run again")

@@ -356,3 +356,13 @@ def test_endings_of_a_stream_of_short_tasks_wait_for_each_other_but_a_lone_one_d
     assert len(process.ends) == 32
     process.run(0.011)
     assert [each.id for each in process.ends[32:]] == ["a", "b", "c"]
+
+
+def test_a_process_that_gets_the_task_of_another_module_hands_it_back_and_registers_again():
+    """The state has dropped the module of a registration that it applied before format 15."""
+    process = Upgraded(TaskOptions("remove", module="files.tasks"))
+    process.works.clear()
+    process.give("a", "remove", module="accounts.tasks")
+    process.run(0.01)
+    assert (process.called, process.causes) == ([], [("a", "unstarted")])
+    assert [each.module for each in process.works] == ["files.tasks"]
