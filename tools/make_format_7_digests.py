@@ -88,10 +88,17 @@ def _values(change: Any) -> Any:
         case "StoreChanged":
             return change.entry, change.replaced and (change.replaced.value, change.replaced.revision)
         case "TaskTrouble":  # its other fields only choose the words of a log line
-            return change.task, change.text
+            return _as_of_format_7(change.task), change.text
+        case "TaskEnded":
+            return (_as_of_format_7(change.task),)
         case "JobChanged":
             return None
     return change
+
+
+def _as_of_format_7(task: Any) -> tuple[Any, ...]:
+    """Return a record without the fields that later formats have appended."""
+    return msgspec.structs.astuple(task)[:31]
 
 
 def canonical(chunks: Iterable[bytes]) -> list[bytes]:

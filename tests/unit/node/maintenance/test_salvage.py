@@ -21,12 +21,13 @@ from coterie.node.maintenance.check import inspect
 from coterie.node.maintenance.salvage.build import build
 from coterie.node.maintenance.salvage.losses import Unsalvageable
 from coterie.node.maintenance.stopped import stopped_node
+from coterie.proto.formats import FORMAT_15
 from coterie.state.commands import PutKey
-from coterie.state.durable.commands import SendMail
+from coterie.state.durable.commands import BEGIN_FORMAT, SendMail
 from coterie.state.durable.messages import Mail, ticket_of
 from coterie.state.stores.commands import AddPart, IncrStored
-from coterie.state.tasks.commands import Work
-from tests.support.cores.salvaging import BUDGET, NOW, History, contents, damage, flipped, state_in
+from coterie.state.tasks.commands import Enqueue, Work
+from tests.support.cores.salvaging import BUDGET, LATER, NOW, History, contents, damage, flipped, state_in
 from tests.support.cores.stored import change, fingerprints, make, rows
 
 pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("forked_readers")]
@@ -94,6 +95,30 @@ def test_later_acknowledgements_end_the_same_tasks(tmp_path: Path, queue: str, t
     damage(path, b"t", text)
     new, losses = salvaged(path)
     assert losses == differences(history, new) == set()
+
+
+class WithModules(History):
+    def before_commit(self) -> None:
+        self.do(BEGIN_FORMAT[FORMAT_15](), Work("remove", "n1", "p", 1, 10, time=NOW, keep=0, module="files"))
+        for name, module in (("failed", "files"), ("done", "files"), ("first", "accounts"), ("second", "accounts")):
+            self.do(Enqueue(name, "remove", b"of-" + name.encode(), time=NOW, module=module, call=b"digest", id_lifetime=LATER - NOW))
+        self.end("failed", "rejected")
+        self.end("done", "succeeded")
+
+
+def test_the_modules_the_ids_and_the_budget_of_tasks_outlast_a_restart_and_a_salvage(tmp_path: Path) -> None:
+    history = WithModules()
+    path = history.store(tmp_path / "n1")
+    with state_in(path) as state:
+        assert state.digest() == history.state.digest()
+        assert state.tasks.queues["remove"].budgeted == {"files": state.tasks.budgeted_bytes} and state.tasks.keeps_failed
+    damage(path, b"t", b"of-first")
+    new, losses = salvaged(path)
+    assert losses == differences(history, new) == {("tasks", "remove", "first")}
+    with state_in(new) as state:
+        assert state.tasks.next_ready(state.tasks.queues["remove"]).module == "accounts"
+        assert state.tasks.budgeted_bytes == history.state.tasks.budgeted_bytes > 0
+        assert state.tasks.look_up("done").is_gone
 
 
 def test_later_commands_build_on_no_lost_value(tmp_path: Path) -> None:
