@@ -410,8 +410,8 @@ TASKS_FAILED: Final = Kind(
     "`coterie tasks list --state failed` shows the errors. "
     "Correct the cause, then [retry or delete the tasks](../operate/operating-tasks.md).",
 )
-TOO_MANY_FAILED_TASKS: Final = Kind(
-    "too_many_failed_tasks",
+TASK_FAILURES_NEARLY_FULL: Final = Kind(
+    "task_failures_nearly_full",
     WORK,
     WARNING,
     "Failed tasks fill half of their budget or more. At its end, `enqueue` refuses new work of the function that has most.",

@@ -159,7 +159,8 @@ def _act(
 
 def _act_on_one(target: Target, action: str, task_id: str, force: bool, output: str | None) -> None:
     done, _, needs = ACTIONS[action]
-    before = _task(target, task_id)  # a wrong id gets its explanation, and writes nothing to the log
+    # The read explains a wrong id before anything is written to the log. But `delete` also frees an id whose task has gone.
+    before = {} if action == "delete" else _task(target, task_id)
     count = _post(target, action, {"id": task_id, "force": True} if force else {"id": task_id})["count"]
     if not count and action == "cancel" and before["state"] in ("delayed", "waiting", "running"):
         done = "it has started already; its function was asked to stop"

@@ -25,7 +25,7 @@ async def client() -> AsyncIterator[AsyncClient]:
 async def test_an_order_gets_one_receipt(client: AsyncClient) -> None:
     assert (await client.get("/receipts/1")).status_code == 404
     await client.post("/orders", json={"number": 1, "email": "first@example.com"})
-    await client.post("/orders", json={"number": 1, "email": "again@example.com"})
+    assert (await client.post("/orders", json={"number": 1, "email": "again@example.com"})).status_code == 409
     assert (await client.get("/receipts/1")).json() == "first@example.com paid 100"
 
 

@@ -253,7 +253,7 @@ def many_failed(table: AnyTasks) -> Iterator[StatusWarning]:
     if used and used >= MANY_FAILED * limit:
         share = failures.largest_share(table.queues.values())
         when = "is refused" if used >= limit else "will be refused at 100 %"
-        yield warning_kinds.TOO_MANY_FAILED_TASKS(
+        yield warning_kinds.TASK_FAILURES_NEARLY_FULL(
             f"failed tasks have {used:,} of {limit:,} bytes ({100 * used // limit} %), and {share.describe()} has most of them "
             f"({share.size:,}), so its new work {when}; retry or delete them, or raise backlog_size"
         )

@@ -57,7 +57,7 @@ REASON = missing_requirement()
 needs_prometheus = pytest.mark.skipif(bool(MISSING), reason=MISSING)
 # these depend on the speed of the machine that runs the tests
 SLOW_MACHINE = {"CoterieCommitSlow", "CoterieFsyncSlow", "CoterieGossipUnhealthy"}
-ENDED_FIT = SetLimits().ended_bytes // 1_000_000  # results of a megabyte that the cluster keeps, or failed tasks
+ENDED_FIT = SetLimits().ended_bytes // 1_000_000  # results of a megabyte that the cluster keeps, or failed messages of Celery
 KNOWN = {*CONTRACT, *OURS, *PROCESS}
 
 
@@ -541,7 +541,7 @@ def test_alert_for_an_overloaded_actor(watched: Watched) -> Iterator[None]:
 
 @fires("service", "CoterieTaskQueueNearlyFull", "CoterieTasksFailed", "CoterieTasksDropped")
 def test_alerts_for_too_many_tasks(watched: Watched) -> Iterator[None]:
-    @watched.worker.task
+    @watched.worker.task(name="celery:rejects")  # Only the failed messages of Celery are dropped.
     def rejects(data: bytes) -> None:
         raise RejectRecord("never")
 
@@ -552,7 +552,7 @@ def test_alerts_for_too_many_tasks(watched: Watched) -> Iterator[None]:
         rejects.using(delay=3600).enqueue(bytes(1_000_000))
     yield
     warnings = " ".join(watched.worker.status().warnings)
-    assert "the task queue is 80 % full" in warnings and "task 'rejects': 3 failed and dropped" in warnings
+    assert "the task queue is 80 % full" in warnings and "'celery:rejects': 3 messages failed and dropped" in warnings
     for action, alert in (("cancel", "CoterieTaskQueueNearlyFull"), ("delete", "CoterieTasksFailed")):
         clusterctl(watched, "tasks", action, "--all")
         watched.prometheus.wait_quiet("service", alert)

@@ -130,6 +130,15 @@ def test_failed_tasks_are_shown_and_retried_and_deleted(cluster, ctl, caplog):
     logged(caplog, r"retry-tasks name='mail', asked by 127\.0\.0\.1:\d+: count=2 more=False")
 
 
+def test_delete_frees_an_id_whose_result_has_gone(cluster, ctl):
+    cluster["n1"].task(name="brief", keep=0)(lambda: None)
+    command = Enqueue("only-id", "brief", b"\x80", time=int(time.time() * 1000), call=b"digest", id_lifetime=3_600_000)
+    cluster["n1"].ref.ask(request(command))
+    eventually(lambda: cluster["n1"].task_result("only-id").status() == "succeeded")
+    assert ctl("tasks", "delete", "only-id") == {"id": "only-id", "count": 1}
+    assert "there is no task with this id" in ctl("tasks", "delete", "only-id", code=1)
+
+
 def logged(caplog, pattern):
     def found():
         audit = [record for record in caplog.records if record.name == "coterie.n2.audit" and record.levelno == logging.WARNING]
