@@ -15,6 +15,7 @@ from coterie.actors.runtime.on_demand import OnDemand
 from coterie.durable.call.attributes import FREE_NAMES, check_missing, note_assignment
 from coterie.durable.call.call import Inbox, open_call
 from coterie.durable.call.node import ActorNode, AsyncActorNode
+from coterie.durable.call.own_methods import watch_methods
 from coterie.durable.call.own_ref import OwnRef
 from coterie.durable.call.timers import Timers
 
@@ -139,6 +140,10 @@ class AsyncClusterActor(StatefulActor[S], _ActorWithCoroutines, metaclass=Withou
 
     node: AsyncActorNode
     _coterie_awaits = True
+
+    def __init_subclass__(cls, /, **kwargs: Any) -> None:
+        super().__init_subclass__(**kwargs)
+        watch_methods(cls)
 
     if TYPE_CHECKING:  # See `ClusterActor`.
 

@@ -39,6 +39,7 @@ async def finish(call: ActorCall, result: object) -> object:
         if call.branches is not None and not call.branches.has_tasks:  # Python would warn of the waits that the error has skipped.
             call.unawaited.close()
         raise
+    call.unawaited.note_result(result)
     if call.branches is not None and call.branches.has_tasks:
         await _join(call.branches)
     if call.unawaited.find(has_raised=False):

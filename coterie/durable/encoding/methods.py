@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 import pykka
 
 from coterie.actors.errors import InvalidRequest
+from coterie.durable.call.own_methods import as_written, is_forwarder
 from coterie.durable.encoding.codec import Classes, Encoded, encode_message, limited
 from coterie.durable.encoding.exact_messages import as_sent, with_details
 from coterie.proto.record_batch import CLASS_HEADER, UNSET_HEADER
@@ -56,7 +57,7 @@ class Method:
 
     def __init__(self, owner: type, name: str, function: FunctionType) -> None:
         self.name = name
-        self.function = function
+        self.function = function = as_written(function)
         self._label = function.__qualname__ if owner is object else f"{owner.__name__}.{name}"
         if name.startswith("_"):
             raise InvalidRequest(f"{self._label} is private, so it is no message; call a public method")
@@ -123,7 +124,7 @@ def methods_of(cls: type) -> list[str]:
 @lru_cache(maxsize=4096)
 def method_named(cls: type, name: str) -> Method:
     """Return a method of a class. Raises InvalidRequest."""
-    function = next((vars(base)[name] for base in cls.__mro__ if name in vars(base)), None)
+    function = next((vars(base)[name] for base in cls.__mro__ if name in vars(base) and not is_forwarder(vars(base)[name])), None)
     if not isinstance(function, FunctionType):
         raise InvalidRequest(f"{cls.__name__} has no method {name!r:.80} that takes `self`; deploy an actor's methods before their callers")
     return Method(cls, name, function)
@@ -141,7 +142,7 @@ def method_of(cls: type | None, function: Callable[..., object]) -> Method:
         if not owner or owner.endswith("<locals>"):
             raise InvalidRequest(f"{function.__qualname__} is no method; pass one of the actor's class, as in Class.method")
         return Method(object, name, function)
-    names = [each for base in cls.__mro__ for each, value in vars(base).items() if value is function]
+    names = [each for base in cls.__mro__ for each, value in vars(base).items() if as_written(value) is as_written(function)]
     # A matching class name is enough, since a notebook may have defined the class again.
     if names or any(base.__qualname__ == owner for base in cls.__mro__):
         return method_named(cls, name if name in names or not names else names[0])

@@ -124,6 +124,25 @@ def test_a_call_past_its_timeout_fails(cluster, run, swallows):
     assert actor.ask(0) == 0
 
 
+def test_a_forgotten_await_of_an_own_method_fails_the_call(cluster, run):
+    class Order(AsyncClusterActor[int]):
+        async def _charge(self) -> None:
+            self.state += await self.node.step_as(int, "charge", int, "5")
+
+        async def pay(self, forgets: bool) -> int:
+            if forgets:
+                self._charge()
+            else:
+                await self._charge()
+            return self.state
+
+    run(Order, "forgetful")
+    order = cluster.actor_named("forgetful", Order)
+    with pytest.raises(HandlerFailed, match=r"has not awaited its Order\._charge"):
+        order.ask(Order.pay, True)
+    assert order.ask(Order.pay, False) == 5
+
+
 @pytest.mark.parametrize("how", ["exit", "cancel", "group"])
 def test_a_misbehaving_call_fails_alone(cluster, run, how):
     run(Sender, "odd")
