@@ -82,6 +82,8 @@ class Cursor:
         # The places of the events that must still happen. An end joins them once the method has asked for its wait.
         self._pending = {place for wait, place in self._beginnings.items() if wait not in self._waived}
         self._owed = len(self._pending)
+        self._owed_old = {place for place in self._pending if place < self.path.derived}  # These are the places of adopted beginnings.
+        self._starved_at: list[PathEvent] = []  # These were owed when a timer first stopped a wait that a doubt had held back.
         # This heap has the pending places, and some that have passed.
         self._heap = sorted(self._pending)
 
@@ -177,7 +179,7 @@ class Cursor:
 
     def doubts(self, wait: bytes) -> bool:
         """Return whether begun work may rely on a timer that had stopped an adopted step."""
-        return self.path.is_derived and self.owes_waits and wait in self._ends and self.path.events[self._ends[wait]].label == PACED
+        return bool(self._owed_old) and wait in self._ends and self.path.events[self._ends[wait]].label == PACED
 
     def duration_of(self, wait: bytes) -> float:
         """Return the seconds after which the method may get the stored outcome of a wait."""
@@ -206,6 +208,7 @@ class Cursor:
             self._passed = max(self._passed, self._first_places[wait])
         self._owed -= wait not in self._waived
         self._pending.discard(self._beginnings[wait])
+        self._owed_old.discard(self._beginnings[wait])
         if (end := self._ends.get(wait)) is not None and end != self._beginnings[wait]:
             self._pending.add(end)
             heapq.heappush(self._heap, end)
@@ -213,6 +216,16 @@ class Cursor:
     def note_ended(self, wait: bytes) -> None:
         """Note that a wait has ended as it did before."""
         self._pending.discard(self._ends[wait])
+
+    def note_starved(self) -> None:
+        """Note that the method has stopped a wait whose end the path lacks."""
+        if not self._starved_at and (event := self.next) is not None and self.doubts(event.wait):
+            self._starved_at = [self.path.events[place] for place in sorted(self._owed_old)]
+
+    @property
+    def has_starved(self) -> bool:
+        """Whether the delay of an adopted step may have used up another wait's timeout."""
+        return bool(self._starved_at)
 
     def forget_end(self, wait: bytes, timeout: float | None) -> None:
         """Let an unanswered ask count as open, so that it may end at any time."""
@@ -226,7 +239,8 @@ class Cursor:
         """Return the error for an attempt that waits for `instead`, or has ended."""
         events = self.path.events
         places = [place for place in sorted(self._pending) if events[place].kind in BEGINNINGS]
-        expected = [events[place] for place in places]
+        # An operator who waives the work for which a starved attempt was delayed ends that delay.
+        expected = [events[place] for place in places] or self._starved_at.copy()
         if (instead or not expected) and (event := self.next) is not None and event.kind is EventKind.ENDED:
             beginning = events[self._beginnings[event.wait]]
             expected.insert(0, PathEvent(event.kind, event.wait, event.seconds, beginning.label, beginning.callee))

@@ -79,8 +79,7 @@ class WaitTable:
         self._now = around.ports.now
         self._message = message
         self._cursor = cursor
-        is_quick = bool(cursor.path.events) and not (cursor.is_paced or cursor.path.is_derived)
-        self._recorder = Recorder(turn.batch, self._now, message, began, is_quick)
+        self._recorder = Recorder(turn.batch, self._now, message, began, bool(cursor.path.events) and not cursor.is_paced)
         self.blocks = blocks
 
         self._tracked: dict[Wait, Tracked] = {}  # All waits of the attempt, by their `start`.

@@ -525,6 +525,8 @@ class Waits(OvertakenWaits):
         if wait.phase is TrackedPhase.ENDED:
             return
         has_begun = wait.phase is not TrackedPhase.HELD or wait.error is not None or self._cursor.knows(wait.id)
+        if not self._cursor.has_end(wait.id):
+            self._cursor.note_starved()
         # If an earlier attempt got an outcome here, its event stays pending, so the cursor lets nothing further through.
         if wait.phase is TrackedPhase.PARKED:
             self._note_replayed(wait)

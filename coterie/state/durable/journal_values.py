@@ -199,7 +199,7 @@ class StoredPath(msgspec.Struct, array_like=True):
     left: dict[bytes, float | None] = {}  # The latest `PathNote.left`, with the seconds that remain by now.
     outcomes: dict[bytes, Output] = {}  # The small outcomes by the ids of their entries, which saves a read for each.
     changes: InputChanges = InputChanges()
-    is_derived: bool = False  # Whether the node has derived the path, and neither an attempt nor an operator has confirmed it.
+    derived: int = 0  # The node has derived so many of the first events from a journal of the earlier rules.
 
 
 class Notes(msgspec.Struct, array_like=True):

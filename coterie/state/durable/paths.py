@@ -33,7 +33,7 @@ from coterie.state.tables import Table, pack, text_key
 FIRST_ID: Final = text_key("path")
 ADOPTED: Final = "adopted"  # The first entry has this label if `adoption` has derived its events.
 UNANSWERED: Final = "unanswered"  # The end of an adopted ask has this label if the method has gone on without the answer.
-PACED: Final = "paced"  # The end of an adopted step has this label, since a replay of a derived path lets that step last as long as it did.
+PACED: Final = "paced"  # The end of an adopted step has this label, since a replay may let that step last as long as it did.
 ORPHANED: Final = "orphaned"  # The end of a wait has this label if the call has cancelled it after a failed `gather`.
 LATE: Final = "late "  # The end of a step or an ask has this label and a number if so many of asyncio's timeouts have fired before it.
 DEPARTURE_ID: Final = text_key("departure")
@@ -140,11 +140,9 @@ def read_path(entries: Iterable[Entry], now: float, is_cancelled: bool, is_too_l
         else:
             for event in _decode_events(entry.digest):
                 path.events.append(event)
+                path.derived += entry.label == ADOPTED
                 if event.kind in BEGINNINGS:
-                    path.is_derived = entry.label == ADOPTED
                     path.ages.setdefault(event.wait, max(0.0, now - entry.since))
                 elif event.kind is EventKind.ENDED:
                     path.ages.pop(event.wait, None)
-    # A departure without missed events says that an attempt has since followed the whole path, or that an operator has accepted it.
-    path.is_derived &= bool(path.departure.expected) or not path.departure.number
     return path
