@@ -124,12 +124,13 @@ class KeyRunner(Tenure):
         self._dispatch()
         worker.flush()
         self._dispatch()
-        if worker.committer.obstacle and not (worker.lost or worker.has_finished):
+        has_finished = worker.has_finished
+        if worker.committer.obstacle and not (worker.lost or has_finished):
             self.warn("store", f"can't store its work, and keeps trying: {worker.committer.obstacle}")
-        if worker.has_finished:
+        if has_finished:
             self._leave_at = min(self._leave_at, clock.now() + LEAVE_WAIT)
-        ends = bool(worker.lost) or worker.settled or (worker.has_finished and clock.now() >= self._leave_at)
-        if worker.is_known and not self.offered.done:
+        ends = bool(worker.lost) or worker.settled or (has_finished and clock.now() >= self._leave_at)
+        if not self.offered.done and worker.is_known:
             self.offered.set(None)
         if self.over.done:
             return

@@ -301,7 +301,8 @@ class Waits(OvertakenWaits):
             self._cancel_unwanted()
         if self._cursor.is_done and not self._is_ending:
             self._begin_held()
-            self._land_cancel()
+            if self._is_cancelled:
+                self._land_cancel()
         if not self._is_ending:
             self._release_next()
             if self._gather is not None and self._released is None and self._gather.is_due(self._open):
@@ -613,7 +614,7 @@ class Waits(OvertakenWaits):
     def wake_at(self) -> float:
         if self._is_ending:  # Only a coroutine that hangs in a step is still interrupted.
             return self.give_up_at
-        due_at = min(self.give_up_at, self._alarms.first, self._idling.check_at)
+        due_at = min(self._deadlines.first, self._alarms.first, self._idling.check_at)
         return min(due_at, self.depart_at, self._leave_at) if self._may_end_early else due_at
 
     def flush(self) -> None:

@@ -18,7 +18,7 @@ from coterie.sdk.payloads.exact import tags
 from coterie.sdk.payloads.former_fields import former_keys, renamed
 from coterie.sdk.payloads.reading import read_json
 from coterie.sdk.payloads.shapes import Shape, has_fields, is_model, is_pydantic
-from coterie.sdk.payloads.unknown_fields import Dropped, dropped_fields, is_recursion, names_of_dropped
+from coterie.sdk.payloads.unknown_fields import Dropped, dropped_fields, has_records, is_recursion, names_of_dropped
 from coterie.sdk.payloads.writing import every_part, write
 
 Decode = Callable[[bytes], Any]
@@ -59,6 +59,8 @@ def read(shape: Shape, decode: Decode, data: bytes, is_lenient: bool = False) ->
 
 def unknown_fields(shape: Shape, data: bytes, value: object) -> tuple[str, ...]:
     """Return names such as "Item.gift" for the unknown fields that `read` dropped."""
+    if not has_records(shape):
+        return ()
     return names_of_dropped(dropped_fields(shape, with_current_fields(shape, data), value))
 
 
