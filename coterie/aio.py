@@ -377,12 +377,12 @@ class AsyncCluster(AsyncNaming, ClusterBase):
         return self.__maps.get(name, type)
 
     @overload
-    def store(self, name: str, *, budget: int | str = ...) -> AsyncStore[Any]: ...
+    def store(self, name: str, *, budget: int | str | None = None) -> AsyncStore[Any]: ...
 
     @overload
-    def store(self, name: str, type: type[T], *, budget: int | str = ...) -> AsyncStore[T]: ...
+    def store(self, name: str, type: type[T], *, budget: int | str | None = None) -> AsyncStore[T]: ...
 
-    def store(self, name: str, type: Any = None, *, budget: int | str = 64 << 20) -> AsyncStore[Any]:  # noqa: A002 - as in `map`
+    def store(self, name: str, type: Any = None, *, budget: int | str | None = None) -> AsyncStore[Any]:  # noqa: A002 - as in `map`
         """Return a store, for results and other values that are needed for a while.
 
         See `Cluster.store` and `coterie.stores.AsyncStore`.

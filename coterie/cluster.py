@@ -490,18 +490,19 @@ class Cluster(Naming, ClusterBase):
         return self.__maps.get(name, type)
 
     @overload
-    def store(self, name: str, *, budget: int | str = ...) -> Store[Any]: ...
+    def store(self, name: str, *, budget: int | str | None = None) -> Store[Any]: ...
 
     @overload
-    def store(self, name: str, type: type[T], *, budget: int | str = ...) -> Store[T]: ...
+    def store(self, name: str, type: type[T], *, budget: int | str | None = None) -> Store[T]: ...
 
-    def store(self, name: str, type: Any = None, *, budget: int | str = 64 << 20) -> Store[Any]:  # noqa: A002 - as in `map`
+    def store(self, name: str, type: Any = None, *, budget: int | str | None = None) -> Store[Any]:  # noqa: A002 - as in `map`
         """Return a store, for results and other values that are needed for a while.
 
         See `coterie.stores.Store`. `name` and `type` are the same as for `map`.
 
         Args:
-            budget: The bytes that its values may take, such as "256MiB". Beyond that, the oldest are dropped.
+            budget: The bytes that its values may take, such as "256MiB". Beyond that, the oldest are dropped. The next put stores
+                it in the cluster. None keeps the stored budget. A store that never had one drops nothing, and refuses puts beyond 1 GiB.
         """
         with IMPORTING:
             from coterie.stores import Store

@@ -1,6 +1,6 @@
 """Stores: results and other values that are written once and needed for a while.
 
-A store is as durable as a map, but no process has a copy, and a full store drops its oldest values instead of refusing new ones.
+A store is as durable as a map, but no process has a copy. With a budget, a full store drops its oldest values instead of refusing new ones.
 A caller that waits for keys has requests open, which its node answers as soon as it has applied a put.
 """
 
@@ -37,6 +37,7 @@ from coterie.actors.host_process import green
 from coterie.actors.runtime import LightFuture, arguments
 from coterie.actors.runtime.arguments import plain
 from coterie.actors.runtime.durations import Duration, seconds
+from coterie.actors.sender import current_sender
 from coterie.proto.packing import pack
 from coterie.sdk.accepted import Write
 from coterie.sdk.calls import shutdown
@@ -49,13 +50,24 @@ from coterie.sdk.shared.number_checks import Numbers
 from coterie.state import checks, codec, commands, work_origin
 from coterie.state.limits import UNLIMITED
 from coterie.state.messages import MAX_BATCH_BYTES, AppliedBatch, StateRead, request, request_encoded
-from coterie.state.stores.commands import GROUP_LOCK, AddPart, DeleteStored, ExpectParts, IncrStored, PutStored, TouchStored
+from coterie.state.stores.commands import (
+    EXPLICIT,
+    GROUP_LOCK,
+    UNSET,
+    AddPart,
+    DeleteStored,
+    ExpectParts,
+    IncrStored,
+    PutStored,
+    TouchStored,
+)
 
 __all__ = ["AsyncGroup", "AsyncStore", "AsyncStoreWatch", "Group", "OpenGroup", "Store", "StoreWatch"]
 
 T = TypeVar("T")
 
 MAX_BUDGET: Final = UNLIMITED // 2  # values and open groups may each take the budget
+EARLIER_BUDGET: Final = 64 << 20  # Formats before 15 need a budget in each command, and use this one if the caller gives none.
 KEYS_AT_ONCE: Final = 200  # in one request, so that one new value costs the same however many keys a caller waits for
 LONGEST_WAIT: Final = 5.0  # seconds that the node holds one request
 LEADER_PATIENCE: Final = 2.0  # seconds that a read may take besides
@@ -97,11 +109,12 @@ class OpenGroup(NamedTuple):
 class _Requests[T]:
     """The base class of `Store` and `AsyncStore`: messages and answers."""
 
-    def __init__(self, node: Callable[[], Link], name: str, kind: Any, budget: int | str) -> None:
+    def __init__(self, node: Callable[[], Link], name: str, kind: Any, budget: int | str | None) -> None:
         self.name = plain(name)
         checks.check(DeleteStored(self.name, "key"))
-        self.budget: int = _parsed("budget", arguments.size, budget)
-        if not 0 < self.budget <= MAX_BUDGET:
+        self.budget: int | None = None if budget is None else _parsed("budget", arguments.size, budget)
+        self._source = UNSET if budget is None else EXPLICIT
+        if self.budget is not None and not 0 < self.budget <= MAX_BUDGET:
             raise InvalidRequest(f"budget must be from 1 to {MAX_BUDGET} bytes, got {budget!r}")
         self._node = node
         self._kind = kind
@@ -132,8 +145,19 @@ class _Requests[T]:
             raise InvalidRequest(f"store {self.name!r}: got {type(value).__name__}; {remedy}")
         return self._encode(value)
 
+    @property
+    def _sent_budget(self) -> int:
+        return self.budget or EARLIER_BUDGET
+
+    def _origin(self) -> tuple[int, bool]:
+        """Return the fields `source` and `accepted` of a command."""
+        return self._source, self.budget is None and (work_origin.continues() or bool(current_sender()))
+
+    def _incr(self, key: str) -> IncrStored:
+        return IncrStored(self.name, plain(key), self._sent_budget, *self._origin())
+
     def _put(self, key: str, value: T, ttl: Duration | None, final: bool) -> PutStored:
-        return PutStored(self.name, plain(key), self._content(value), self.budget, _ttl(ttl), bool(final))
+        return PutStored(self.name, plain(key), self._content(value), self._sent_budget, _ttl(ttl), bool(final), *self._origin())
 
     def _read(self, op: str, *fields: object, timeout: Duration | None = None) -> StateRead:
         return StateRead(op, pack((self.name, *fields)), timeout)
@@ -174,7 +198,7 @@ class _Requests[T]:
 
 
 class Store(_Requests[T]):
-    """Shared values within a budget. Create it with `cluster.store(name)`.
+    """Shared values that no process copies. Create it with `cluster.store(name)`.
 
     ```python
     exports = cluster.store("exports", bytes, budget="256MiB")
@@ -185,11 +209,17 @@ class Store(_Requests[T]):
     The methods ask the cluster, and see every earlier change. Their errors are those of `Map`.
 
     Attributes:
-        budget: The bytes that the values may take. Each also counts its key and 128 bytes. Open groups may take as much again.
+        budget: The bytes that the values may take, or None if this object leaves the store's budget as it is. Each value also counts its
+            key and 128 bytes. Open groups may take as much again.
     """
 
     def __init__(
-        self, node: Callable[[], Link], lock: Callable[[str], AbstractContextManager[object]], name: str, kind: Any, budget: int | str
+        self,
+        node: Callable[[], Link],
+        lock: Callable[[str], AbstractContextManager[object]],
+        name: str,
+        kind: Any,
+        budget: int | str | None,
     ) -> None:
         super().__init__(node, name, kind, budget)
         self._lock = lock
@@ -198,6 +228,7 @@ class Store(_Requests[T]):
         """Set a key. Returns False, and changes nothing, if the key has a final value.
 
         If the values then exceed the budget, the oldest are dropped, and the status has a warning.
+        A store without a budget raises InvalidRequest beyond 1 GiB, except in an actor, a task or a topic function.
 
         Args:
             value: Up to 16 MiB.
@@ -233,7 +264,7 @@ class Store(_Requests[T]):
 
         The value keeps its expiry and its age, so a watch doesn't report the change.
         """
-        return _count(self._apply(IncrStored(self.name, plain(key), self.budget)))
+        return _count(self._apply(self._incr(key)))
 
     def wait(self, key: str, timeout: Duration | None = None) -> T:
         """Return the value of a key as soon as it has one, even after elections.
@@ -280,7 +311,12 @@ class AsyncStore(_Requests[T]):
     """
 
     def __init__(
-        self, node: Callable[[], Link], lock: Callable[[str], AbstractAsyncContextManager[object]], name: str, kind: Any, budget: int | str
+        self,
+        node: Callable[[], Link],
+        lock: Callable[[str], AbstractAsyncContextManager[object]],
+        name: str,
+        kind: Any,
+        budget: int | str | None,
     ) -> None:
         super().__init__(node, name, kind, budget)
         self._lock = lock
@@ -313,7 +349,7 @@ class AsyncStore(_Requests[T]):
 
     async def incr(self, key: str) -> int:
         """Add 1 to a whole number, and return the sum. See `Store.incr`."""
-        return _count(await self._apply(IncrStored(self.name, plain(key), self.budget)))
+        return _count(await self._apply(self._incr(key)))
 
     async def wait(self, key: str, timeout: Duration | None = None) -> T:
         """Return the value of a key as soon as it has one. See `Store.wait`."""
@@ -485,13 +521,16 @@ class _GroupRequests[T](NamedTuple):
         return GROUP_LOCK + hashlib.sha256(pack((self.store.name, self.key))).hexdigest()[:32]
 
     def expect(self, parts: int, reason: str) -> ExpectParts:
-        return ExpectParts(self.store.name, self.key, plain(reason), parts, self.store.budget, self.ttl, _milliseconds())
+        store = self.store
+        return ExpectParts(store.name, self.key, plain(reason), parts, store._sent_budget, self.ttl, _milliseconds(), *store._origin())
 
     def add(self, name: str, value: T) -> AddPart:
-        return AddPart(self.store.name, self.key, plain(name), self.store._content(value), self.store.budget, self.ttl, _milliseconds())
+        store = self.store
+        content = store._content(value)
+        return AddPart(store.name, self.key, plain(name), content, store._sent_budget, self.ttl, _milliseconds(), *store._origin())
 
     def close(self) -> PutStored:
-        return PutStored(self.store.name, self.key, b"", self.store.budget, self.closed_ttl)
+        return PutStored(self.store.name, self.key, b"", self.store._sent_budget, self.closed_ttl, False, *self.store._origin())
 
     def parts(self, first: int) -> StateRead:
         return self.store._read("parts", self.key, first)

@@ -464,6 +464,13 @@ MAPS_NEARLY_FULL: Final = Kind(
     "maps_nearly_full", WORK, WARNING, "The maps are nearly full.", "Delete keys, give them a `ttl`, or store large values elsewhere."
 )
 STORE_FULL: Final = Kind("store_full", WORK, WARNING, "A store drops its oldest values.", "Let them expire sooner, or raise its budget.")
+STORE_FILLING: Final = Kind(
+    "store_filling",
+    WORK,
+    WARNING,
+    "A store without a budget has over half of the 1 GiB beyond which it refuses values.",
+    "Delete values, give them a `ttl`, or set a budget.",
+)
 STORE_GROUPS: Final = Kind(
     "store_groups", WORK, WARNING, "Open groups take over half of a store's budget.", "Close the abandoned ones, or raise the budget."
 )

@@ -294,7 +294,7 @@ class StoreStatus:
 
     Attributes:
         keys, used: The number of its values, and their bytes as the budget counts them.
-        budget: That of the latest put.
+        budget: The bytes beyond which it drops values. A store without a budget shows the 1 GiB beyond which it refuses them.
         dropped: Values that it has dropped for lack of room, since it was last empty.
         groups, groups_used: The number of its open groups, and their bytes.
     """

@@ -26,7 +26,7 @@ from coterie.celery.process import UNAVAILABLE
 from coterie.celery.resending import sent_once
 from coterie.celery.storage import HELD_RESULT, Storage
 from coterie.state.messages import random_id
-from coterie.stores import MAX_BUDGET, Group, OpenGroup
+from coterie.stores import Group, OpenGroup
 from coterie.transport.interruptions import raise_if_interrupted
 
 LOG: Final = logging.getLogger("coterie.celery")
@@ -57,10 +57,10 @@ class Chord:
         self._backend, self._id = backend, group_id
         self._sent = False
 
-    def _group(self, budget: int | None = None) -> Group[bytes]:
+    def _group(self, doubled: bool = False) -> Group[bytes]:
         backend = self._backend
         key = backend.chord_key(self._id)
-        return backend.store(budget).group(key, backend.chord_ttl, closed_ttl=backend.repeat_ttl)
+        return backend.store(doubled).group(key, backend.chord_ttl, closed_ttl=backend.repeat_ttl)
 
     def forget(self) -> None:
         """Give up the chord, so that its callback never runs."""
@@ -93,14 +93,14 @@ class Chord:
         except (EncodeError, InvalidRequest) as error:
             # The chord must fail rather than wait for ever. This small part may exceed the budget.
             failure = ChordError(f"the chord can't keep this result: {error}; see result_backend_transport_options")
-            complete = self._add(request, states.FAILURE, failure, min(2 * self._backend.budget, MAX_BUDGET))
+            complete = self._add(request, states.FAILURE, failure, doubled=True)
         if complete:
             try:
                 self._backend.retried(lambda: self._finish(request))
             except LockLost:
                 LOG.warning("this worker was cut off while it sent the callback of the chord %s, which may run twice", self._id)
 
-    def _add(self, request: Any, state: str, result: Any, budget: int | None = None) -> bool:
+    def _add(self, request: Any, state: str, result: Any, doubled: bool = False) -> bool:
         backend = self._backend
         position = request.group_index
         content = backend.encoded([request.id, position, state, backend.encode_result(result, state), random_id(8)], request.id, request)
@@ -109,8 +109,8 @@ class Chord:
         held = HELD_RESULT.get()
         HELD_RESULT.set(None)  # the callback may store results too
         if not held:
-            return backend.retried(lambda: self._group(budget).add(name, content))
-        complete = backend.retried(lambda: self._group(budget).add_and_put(name, content, *held[0]))
+            return backend.retried(lambda: self._group(doubled).add(name, content))
+        complete = backend.retried(lambda: self._group(doubled).add_and_put(name, content, *held[0]))
         held.clear()
         return complete
 

@@ -25,7 +25,7 @@ from coterie.celery import continuing, early_acks, outages, worker
 from coterie.celery.options import BACKEND_OPTIONS, check_backend, expiry
 from coterie.celery.process import UNAVAILABLE, cluster, namespace
 from coterie.celery.resending import current_occasion
-from coterie.state.stores.commands import MAX_CONTENT
+from coterie.state.stores.commands import DEFAULT, DOUBLED, MAX_CONTENT
 from coterie.stores import MAX_BUDGET, Store
 
 T = TypeVar("T")
@@ -107,9 +107,18 @@ class Storage(KeyValueStoreBackend):
         parts = urlsplit(self.url or "")
         return "coterie://" + (parts.path.rpartition("@")[2] if parts.netloc else parts.path)  # a password may have a slash
 
-    def store(self, budget: int | None = None) -> Store[bytes]:
-        """Return the store, in the cluster that this process uses now."""
-        return cluster().store(self._name, bytes, budget=budget or self.budget)
+    def store(self, doubled: bool = False) -> Store[bytes]:
+        """Return the store, in the cluster that this process uses now.
+
+        Args:
+            doubled: Its groups may take twice the budget. Use such a store only to add parts.
+        """
+        store = cluster().store(self._name, bytes, budget=min(2 * self.budget, MAX_BUDGET) if doubled else self.budget)
+        if doubled:
+            store._source = DOUBLED
+        elif "budget" not in self.options:
+            store._source = DEFAULT
+        return store
 
     def retried(self, write: Callable[[], T]) -> T:
         """Repeat a write until it is stored. Outside tasks, `retry_policy` limits that."""

@@ -514,7 +514,8 @@ class StateCore:
 
     def _query(self, message: StateRead) -> bytes | Callable[[], bytes]:
         age = self._ports.now() - self.progress.confirmed_at
-        return queries.answer(queries.Sources(self.state, self._processes, self._tasks, age, self._clients), message.op, message.data)
+        sources = queries.Sources(self.state, self._processes, self._tasks, age, self._clients, self._ports.wall())
+        return queries.answer(sources, message.op, message.data)
 
     def _answer(self, message: StateRead, reply: LightFuture) -> None:
         if message.op not in TABLE_READS:

@@ -1,7 +1,7 @@
 """Decides when keys of maps expire.
 
 The leader times the keys, and records in the log how much time has passed. So the next leader continues where this one stopped.
-No wall clock is involved. Time in which no node runs does not count, so a key may expire late, but never early.
+That is the running time, which needs no wall clock. From format 15 on, a value also has a deadline by the wall clock, so downtime counts.
 """
 
 from __future__ import annotations
@@ -66,9 +66,11 @@ class Timers(abc.ABC):
 
     Args:
         marked_at: When this node applied the last mark of `elapsed`.
+        wall: The seconds since the epoch at `now`.
     """
 
-    def __init__(self, elapsed: Elapsed, marked_at: float, now: float) -> None:
+    def __init__(self, elapsed: Elapsed, marked_at: float, now: float, wall: float = 0.0) -> None:
+        self._wall = wall
         self._elapsed = Elapsed(elapsed.marks)
         self._marked_at = marked_at
         self._began = now
@@ -109,6 +111,11 @@ class Timers(abc.ABC):
         age = self._elapsed.age(revision)
         return self._began if age is None else self._marked_at - age
 
+    def _inherited_end(self, revision: int, ttl: float, deadline: float | None = None) -> float:
+        """Return when an inherited entry expires, by running time or by its deadline."""
+        end = self._written_at(revision) + ttl
+        return end if deadline is None else min(end, self._began + deadline - self._wall)
+
 
 class KeyTimers(Timers):
     """Decides on the leader when the keys of maps expire.
@@ -117,8 +124,8 @@ class KeyTimers(Timers):
     the commands that it returns. You can ignore the outcome.
     """
 
-    def __init__(self, maps: MapTable, elapsed: Elapsed, marked_at: float, now: float) -> None:
-        super().__init__(elapsed, marked_at, now)
+    def __init__(self, maps: MapTable, elapsed: Elapsed, marked_at: float, now: float, wall: float = 0.0) -> None:
+        super().__init__(elapsed, marked_at, now, wall)
         self._maps = maps
         self._ends: dict[tuple[str, str], float] = {}  # {(map, key): when it expires}
         self._heap: list[tuple[float, str, str]] = []
@@ -144,7 +151,7 @@ class KeyTimers(Timers):
 
     def changed(self, change: KeyChanged, now: float) -> None:
         if change.ttl is not None:
-            self._set(change.map, change.key, change.ttl, now, now)
+            self._set(change.map, change.key, change.ttl, now + change.ttl, now)
         elif self._ends.pop((change.map, change.key), None) is not None and len(self._heap) > 2 * len(self._ends) + SPARE_TIMERS:
             self._armed = dict(self._ends)
             self._heap = [(end, *place) for place, end in self._ends.items()]
@@ -179,15 +186,15 @@ class KeyTimers(Timers):
         self._examining = len(some) == SLICE
         for name, key, entry in some:
             if entry.ttl is not None and self._maps.entry(name, key) is entry:
-                self._set(name, key, entry.ttl, self._written_at(entry.revision), now)
+                self._set(name, key, entry.ttl, self._inherited_end(entry.revision, entry.ttl, entry.deadline), now)
 
     def _revision(self, name: str, key: str) -> int:
         entry = self._maps.entry(name, key)
         return entry.revision if entry is not None else 0
 
-    def _set(self, name: str, key: str, ttl: float, since: float, now: float) -> None:
+    def _set(self, name: str, key: str, ttl: float, end: float, now: float) -> None:
         self._note_ttl(ttl, now)
-        end = self._ends[name, key] = since + ttl
+        self._ends[name, key] = end
         if end < self._armed.get((name, key), math.inf):
             self._arm(name, key, end)
 

@@ -191,7 +191,7 @@ class FormatGate:
             # The rules refuse a `BeginFormat` until a `SetLimits` has begun format 8. A follower tries it first all the same: if the
             # follower is only behind, its own limits must not replace those of the leader.
             needs_limits = state.format < FORMAT_8 and (leads or self._has_caught_up)
-            return self._limits if needs_limits else BEGIN_FORMAT[self._newest_common() if leads else OLDEST_PEER]()
+            return self._limits if needs_limits else BEGIN_FORMAT[self._newest_common()]()
         if not leads:
             return None
         if state.tasks.policy != POLICY:

@@ -101,8 +101,8 @@ class Leading:
         if state.term != leases.term:  # this node may still be applying earlier terms, whose keys are older than they seem
             return
         if self._keys is None or self._stored is None or self._locks is None:
-            self._keys = KeyTimers(state.maps, state.elapsed, self._mark[1], now)
-            self._stored = StoreTimers(state.stores, state.revision, state.elapsed, self._mark[1], now)
+            self._keys = KeyTimers(state.maps, state.elapsed, self._mark[1], now, self._ports.wall())
+            self._stored = StoreTimers(state.stores, state.revision, state.elapsed, self._mark[1], now, self._ports.wall())
             self._locks = LockTimers(state.locks, state.elapsed, self._mark[1], now)
         self._expire(self._keys.check(now))
         for expiry in self._locks.check(now):

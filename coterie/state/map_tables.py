@@ -54,4 +54,4 @@ def _changes(maps: Mapping[str, Mapping[str, StoredValue | None]]) -> Iterator[R
 
 def _change(name: str, key: str, entry: StoredValue | None) -> RowChange:
     row_key = LETTER + f"{name}\0{key}\0".encode()[:SORTING_BYTES] + text_key(name, key)
-    return row_key, None if entry is None else pack((name, key, *entry))
+    return row_key, None if entry is None else pack((name, key, *entry.row()))

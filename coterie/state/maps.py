@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import NamedTuple
+from typing import Any, Final, NamedTuple
 from zlib import crc32
 
 import msgspec
@@ -23,6 +23,19 @@ from coterie.state.commands import (
 from coterie.state.limits import BEFORE_FORMAT_8
 from coterie.state.tables import sorted_in_parts
 
+# A running leader removes a value within this many seconds after its deadline. Until then, no node's own clock decides anything.
+GRACE: Final = 0.5
+
+
+def deadline_of(ttl: float | None, now: float) -> float | None:
+    """Return when a value expires. `now` is the time of its log entry, or 0 if unknown."""
+    return now + ttl if ttl is not None and now else None
+
+
+def is_overdue(deadline: float | None, now: float) -> bool:
+    """Return whether a value counts as absent, although no leader has removed it yet."""
+    return deadline is not None and now > deadline + GRACE
+
 
 class StoredValue(NamedTuple):
     """The value of a key in a map."""
@@ -30,6 +43,11 @@ class StoredValue(NamedTuple):
     value: bytes
     revision: int
     ttl: float | None = None
+    deadline: float | None = None  # From format 15 on, the `ttl` ends at this time, in seconds since the epoch.
+
+    def row(self) -> tuple[Any, ...]:
+        """Return the fields to store. Earlier formats have no deadline."""
+        return self[:3] if self.deadline is None else self
 
 
 class KeyChanged(msgspec.Struct, frozen=True, gc=False):  # faster than a named tuple
@@ -51,14 +69,18 @@ class KeyChanged(msgspec.Struct, frozen=True, gc=False):  # faster than a named 
 class MapTable(dict[str, dict[str, StoredValue]]):
     """{map: {key: value}}. A map exists while it has keys.
 
+    Args:
+        now: Returns the time of the command's log entry, or 0 before format 15.
+
     Attributes:
         size: Bytes in all maps, as `limits` count them.
         expiring: The number of keys with a time to live.
     """
 
-    def __init__(self, changed: Callable[[KeyChanged], object]) -> None:
+    def __init__(self, changed: Callable[[KeyChanged], object], now: Callable[[], float]) -> None:
         super().__init__()
         self._changed = changed
+        self._now = now
         self.limits = BEFORE_FORMAT_8
         self.size = self.expiring = 0
         self.written = 0  # as in `Tables`
@@ -68,9 +90,17 @@ class MapTable(dict[str, dict[str, StoredValue]]):
         entries = self.get(name)
         return entries.get(key) if entries is not None else None
 
+    def _expire_overdue(self, name: str, key: str, index: int) -> StoredValue | None:
+        """Remove a key if it is overdue, and otherwise return its value."""
+        entry = self.entry(name, key)
+        if entry is None or entry.deadline is None or not is_overdue(entry.deadline, self._now()):
+            return entry
+        self._remove(name, key, index, True)
+        return None
+
     def put(self, command: PutKey, index: int, limited: bool = True) -> Result:
         name, key, value, if_revision, ttl = command
-        before = self.entry(name, key)
+        before = self._expire_overdue(name, key, index)
         if if_revision is not None and if_revision != (before.revision if before is not None else 0):
             return Conflict(before.revision if before is not None else 0)
         grows = len(value) - len(before.value) if before is not None else _size(name, key, value)
@@ -79,7 +109,7 @@ class MapTable(dict[str, dict[str, StoredValue]]):
             return Refused(f"{text}; delete keys, or store large values elsewhere")
         self.size += grows
         self.expiring += (ttl is not None) - (before is not None and before.ttl is not None)
-        self.setdefault(name, {})[key] = StoredValue(value, index, ttl)
+        self.setdefault(name, {})[key] = StoredValue(value, index, ttl, None if ttl is None else deadline_of(ttl, self._now()))
         if self.unsaved is not None:
             self.unsaved.add((name, key))
         self.written += crc32(value, _checksum(name, key, index))
@@ -87,7 +117,7 @@ class MapTable(dict[str, dict[str, StoredValue]]):
         return Done(index)
 
     def delete(self, command: Delete, index: int) -> Result:
-        entry = self.entry(command.map, command.key)
+        entry = self._expire_overdue(command.map, command.key, index)
         revision = entry.revision if entry is not None else 0
         if command.if_revision is not None and command.if_revision != revision:
             return Conflict(revision)
@@ -121,9 +151,9 @@ class MapTable(dict[str, dict[str, StoredValue]]):
         return Done(index)
 
 
-def sorted_keys(entries: Mapping[str, StoredValue], prefix: str = "") -> list[str]:
-    """Return the keys that begin with `prefix`, sorted."""
-    return list(sorted_in_parts(key for key in entries if key.startswith(prefix)))
+def sorted_keys(entries: Mapping[str, StoredValue], prefix: str = "", now: float = 0.0) -> list[str]:
+    """Return the keys that begin with `prefix` and aren't overdue at `now`, sorted."""
+    return list(sorted_in_parts(key for key, entry in entries.items() if key.startswith(prefix) and not is_overdue(entry.deadline, now)))
 
 
 def _checksum(name: str, key: str, revision: int) -> int:

@@ -47,7 +47,7 @@ from coterie.proto.packing import pack
 from coterie.state.clients import Clients
 from coterie.state.durable.reports import belongs_to_class
 from coterie.state.jobs.table import JobRecord
-from coterie.state.maps import sorted_keys
+from coterie.state.maps import is_overdue, sorted_keys
 from coterie.state.ownership import Owned
 from coterie.state.processes import Processes
 from coterie.state.state import SharedState
@@ -69,6 +69,7 @@ class Sources(NamedTuple):
     tasks: TaskNode
     age: float
     clients: Clients | None = None
+    wall: float = 0.0  # This is the node's time, in seconds since the epoch.
 
 
 def job_document(job: JobRecord, now: int) -> dict[str, Any]:
@@ -92,11 +93,16 @@ def _packed(items: list[Any]) -> bytes:
     return b"".join([packer.pack_array_header(len(items)), *[packer.pack(item) for item in items]])
 
 
-def _listing(state: SharedState, name: str, prefix: str, values: bool) -> Callable[[], bytes]:
+def _get(node: Sources, name: str, key: str) -> tuple[Any, ...] | None:
+    entry = node.state.maps.entry(name, key)
+    return None if entry is None or is_overdue(entry.deadline, node.wall) else entry[:3]
+
+
+def _listing(node: Sources, name: str, prefix: str, values: bool) -> Callable[[], bytes]:
     if not isinstance(prefix, str):
         raise TypeError("the prefix must be a string")
-    entries = dict(state.maps.get(name, {}))
-    return lambda: _packed([(key, entries[key]) if values else key for key in sorted_keys(entries, prefix)])
+    entries = dict(node.state.maps.get(name, {}))
+    return lambda: _packed([(key, entries[key][:3]) if values else key for key in sorted_keys(entries, prefix, node.wall)])
 
 
 def _maps(state: SharedState, of_classes: bool) -> dict[str, int]:
@@ -128,9 +134,9 @@ def _offered(node: Sources, name: str, process: str, now: int) -> tuple[bool, li
 
 
 QUERIES: Final[dict[str, Callable[..., Any]]] = {
-    "get": lambda node, name, key: node.state.maps.entry(name, key),
-    "items": lambda node, name, prefix="": _listing(node.state, name, prefix, values=True),
-    "keys": lambda node, name, prefix="": _listing(node.state, name, prefix, values=False),
+    "get": _get,
+    "items": lambda node, name, prefix="": _listing(node, name, prefix, values=True),
+    "keys": lambda node, name, prefix="": _listing(node, name, prefix, values=False),
     "maps": lambda node, of_classes=True: _maps(node.state, of_classes),
     "locks": lambda node, of_classes=True, timeouts=False: _locks(node.state, of_classes, timeouts),
     "lock": lambda node, name: holder.token if (holder := node.state.locks.holder(name)) else 0,

@@ -127,11 +127,11 @@ class SharedState:
         self.revision = self.skipped = self.epoch = self.term = 0
         self.changes: list[Change] = []
         self.ownership, self.elapsed = Ownership(), Elapsed()
-        self.maps = MapTable(self.changes.append)
+        self.maps = MapTable(self.changes.append, self._entry_time)
         self._map_rows = MapRows(self.maps)
         self.tables = Tables()
         self.limits = BEFORE_FORMAT_8
-        self.stores = StoreTable(self.changes.append, self.tables)
+        self.stores = StoreTable(self.changes.append, self.tables, self._entry_time, lambda: self.format >= FORMAT_15)
         self.locks = LockTable(self.ownership, self.changes.append)
         self.jobs = JobTable(self.ownership, self.changes.append)
         self.actors = ActorTable(self.maps, self.locks, self.tables, self.changes.append, self._enqueue_for_actor, self._apply_for_actor)
@@ -189,6 +189,10 @@ class SharedState:
         if unmatched := (self._commands.keys() | DECLARED.keys()) - (self._commands.keys() & OPS.values()):
             names = ", ".join(sorted(kind.__name__ for kind in unmatched))
             raise TypeError(f"{names}: a command needs both `declare` in a module that `commands` imports, and a rule in `SharedState`")
+
+    def _entry_time(self) -> float:
+        """Return the time by which values expire, or 0 while only running time counts."""
+        return self.actors.clock.time if self.format >= FORMAT_15 else 0.0
 
     def _use(self, tasks: TaskTable | EarlierTable, form: int) -> None:
         self.tasks = tasks
@@ -307,10 +311,10 @@ class SharedState:
         self.skipped += max(0, command.revision - index)
         return Done(max(index, command.revision))
 
-    def items(self, name: str, prefix: str = "") -> list[tuple[str, StoredValue]]:
-        """Return the keys of a map that begin with `prefix`, sorted, with their values."""
+    def items(self, name: str, prefix: str = "", now: float = 0.0) -> list[tuple[str, StoredValue]]:
+        """Return the keys of a map with their values. See `sorted_keys`."""
         entries = self.maps.get(name, {})
-        return [(key, entries[key]) for key in sorted_keys(entries, prefix)]
+        return [(key, entries[key]) for key in sorted_keys(entries, prefix, now)]
 
     # -- items ------------------------------------------------------------------------------------------------------------------
 
@@ -401,7 +405,7 @@ class SharedState:
         maps = [(name, entries.copy()) for name, entries in self.maps.items()]
         if self.format >= FORMAT_8:  # a loaded copy has its keys in another order
             maps = [(name, dict(sorted(entries.items()))) for name, entries in sorted(maps)]
-        keys = (("key", name, key, *entry) for name, entries in maps for key, entry in entries.items())
+        keys = (("key", name, key, *entry.row()) for name, entries in maps for key, entry in entries.items())
         return self._chunks(keys, self.tasks.rows(), self.stores.rows(), self.actor_snapshots.rows())
 
     def digest(self) -> str:

@@ -57,7 +57,7 @@ class _Image:
     """
 
     def __init__(self, entries: Mapping[str, StoredValue], ports: Ports) -> None:
-        self.parts = ports.in_background(partial(_slices, dict(entries)))
+        self.parts = ports.in_background(partial(_slices, dict(entries), ports.wall()))
         self.later: list[KeyRow] = []
         self.later_bytes = 0
         self.used_at = ports.now()
@@ -91,10 +91,10 @@ class _History:
         return [change for change in self._changes if change.revision > revision and change.map == name]
 
 
-def _slices(entries: Mapping[str, StoredValue]) -> list[tuple[list[KeyRow], bytes]]:
+def _slices(entries: Mapping[str, StoredValue], now: float) -> list[tuple[list[KeyRow], bytes]]:
     parts, rows, size = [], list[KeyRow](), 0
-    for key in sorted_keys(entries):
-        value, revision, _ = entries[key]
+    for key in sorted_keys(entries, now=now):
+        value, revision, _, _ = entries[key]
         rows.append((key, value, revision, False))
         size += len(value)
         if len(rows) == PART_KEYS or size >= PART_BYTES:
@@ -192,7 +192,7 @@ class MapWatch(WatchQueue):
             return self._changes(rows, watches)
         entries = state.maps.get(self.map, {})
         if len(entries) <= PART_KEYS and sum(len(entry.value) for entry in entries.values()) <= PART_BYTES:
-            rows = tuple((key, entry.value, entry.revision, False) for key, entry in state.items(self.map))
+            rows = tuple((key, entry.value, entry.revision, False) for key, entry in state.items(self.map, now=watches.wall()))
             return self._changes(rows, watches, snapshot=True)
         self._image, self._parts = watches.image(self.map, exact=not self._sliced), 0
         self._later = tuple(self._image.later)
@@ -349,6 +349,7 @@ class StateWatches:
 
     def __init__(self, node: str, state: SharedState, ports: Ports, progress: CommandProgress) -> None:
         self._node, self.state, self._ports, self._progress = node, state, ports, progress
+        self.wall = ports.wall
         self._all: dict[WatchQueue, None] = {}
         self._by_subject: dict[Subject, dict[WatchQueue, None]] = {}
         self._by_ref: dict[int, list[WatchQueue]] = {}  # by the id of the receiver

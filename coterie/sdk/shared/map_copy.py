@@ -15,7 +15,7 @@ import attrs
 import msgpack
 import pykka
 
-from coterie.actors.errors import CoterieError, DeadlineExceeded, InvalidRequest, UndecodablePayload
+from coterie.actors.errors import CoterieError, DeadlineExceeded, InvalidRequest, NoQuorum, UndecodablePayload
 from coterie.actors.runtime import LATER, Actor, LightFuture, Ref, clock
 from coterie.proto.packing import pack
 from coterie.sdk.link import Link
@@ -293,6 +293,19 @@ class MapCopy:
         else:
             self._retry()
 
+    def _await_first_maps(self) -> None:
+        """Refuse the snapshot of a node without data, which would look like an empty map."""
+        if time.monotonic() >= self._patient_until:
+            error = NoQuorum(
+                f"map {self.name!r}: this node has never had the cluster's maps, and no leader answers, so the view has no content; "
+                "see `coterie status` for why, and read it again",
+                reason="no_leader",
+            )
+            for answer in self._loading:
+                answer.fail(error)
+            self._loading = []
+        self._retry()
+
     def _refused(self, error: CoterieError) -> None:
         if self._view._loaded:
             self._retry()
@@ -322,8 +335,9 @@ class MapCopy:
             if message.revision < view._revision and not self._confirmed:
                 self.catch_up()  # The node has restarted, and lacks the latest changes.
                 return
-            if message.revision == 0 and not (self._confirmed or view._loaded) and time.monotonic() < self._patient_until:
-                self._retry()  # The node is new, and may have no data yet.
+            was_confirmed = self._confirmed or (message.confirmed is not None and message.confirmed > -math.inf)
+            if message.revision == 0 and not (was_confirmed or view._loaded):
+                self._await_first_maps()
                 return
         if message.snapshot:
             self._confirmed = False
@@ -373,8 +387,9 @@ class MapCopy:
 
     def _change(self, key: str, data: bytes | None, revision: int, expired: bool) -> None:
         if data is None:
-            self._view._values.pop(key, None)
-            self._tell(Expired(key, revision) if expired else Deleted(key, revision))
+            if key in self._view._values:  # A snapshot leaves out the keys that are overdue, and their removal follows.
+                del self._view._values[key]
+                self._tell(Expired(key, revision) if expired else Deleted(key, revision))
         else:
             value = self._view._values[key] = self._value(key, data)
             self._tell(Put(key, value, revision), len(data))

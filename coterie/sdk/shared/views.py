@@ -29,7 +29,7 @@ class Values(Mapping[str, T]):
     """The keys and values of a map, read-only.
 
     A value that doesn't fit the map's type, for example from `coterie map put`, doesn't affect the other keys.
-    `get` returns the default for it, and `items` and `values` leave it out. Only `values[key]` raises UndecodablePayload.
+    Reading it raises UndecodablePayload, also with `get` and a default. So does a loop over `items` or `values` that reaches it.
     A view also logs a warning that says how to correct the value.
     """
 
@@ -49,20 +49,11 @@ class Values(Mapping[str, T]):
     def get(self, key: str, default: D) -> T | D: ...
 
     def get(self, key: str, default: Any = None) -> Any:
-        """Return the value of a key, or `default` if it is absent or has the wrong type."""
+        """Return the value of a key, or `default` if it is absent."""
         try:
             return self[key]
-        except KeyError, UndecodablePayload:
+        except KeyError:
             return default
-
-    def items(self) -> ItemsView[str, T]:
-        return self._fitting().items()
-
-    def values(self) -> ValuesView[T]:
-        return self._fitting().values()
-
-    def _fitting(self) -> dict[str, T]:
-        return {key: value for key, value in self._values.items() if value.__class__ is not UndecodablePayload}
 
     def __iter__(self) -> Iterator[str]:
         return iter(tuple(self._values))
@@ -151,8 +142,11 @@ class Entry[T]:
 class View(Values[T]):
     """This process's copy of a map. Reading it needs no I/O, except the first time.
 
-    Treat the values as read-only, because all readers in this process get the same objects. If a stored value doesn't fit the map's type,
-    `get` returns the default, `items` and `values` leave it out, and `view[key]` raises UndecodablePayload.
+    Treat the values as read-only, because all readers in this process get the same objects.
+
+    Raises:
+        UndecodablePayload: The value that is read doesn't fit the map's type. A default doesn't replace it.
+        NoQuorum: This node has never had the cluster's maps, and can't get them now. The next read tries again.
     """
 
     __slots__ = ("_confirmed_at", "_live", "_load", "_loaded", "_revision")

@@ -1,6 +1,7 @@
 """The commands of stores. `commands` encodes them, and `table` applies them.
 
-A `budget` is in bytes, and a `ttl` in seconds.
+A `budget` is in bytes, and a `ttl` in seconds. Formats before 15 ignore `source` and `accepted`, and take each budget as explicit.
+`source` says where the budget comes from. `accepted` marks accepted work, which a store without a budget never refuses.
 """
 
 from __future__ import annotations
@@ -16,10 +17,16 @@ MAX_CONTENT: Final = 16 << 20  # bytes of a value or a part
 MAX_PARTS: Final = 1 << 24  # that a group can expect for one reason; no budget holds more
 GROUP_LOCK: Final = "coterie.group/"  # begins the name of the lock under which a process claims a group
 
+# These are the values of `source`.
+EXPLICIT: Final = 0  # The budget replaces that of the store.
+DEFAULT: Final = 1  # The budget applies only to a store that has none yet.
+UNSET: Final = 2  # The sender has no budget. It sends one only for earlier formats.
+DOUBLED: Final = 3  # The budget is twice a `DEFAULT`, and lets the groups take twice that of the store.
+
 
 @declare("put_stored", since=FORMAT_7, role=Role.OPERATE, effect=Effect.ADDS)
 class PutStored(NamedTuple):
-    """Set a key of a store, and drop the oldest values if they exceed `budget`.
+    """Set a key of a store, and drop the oldest values if they exceed its budget.
 
     It closes a group with this key. Returns Done, with revision 0 if the key has a final value.
 
@@ -33,6 +40,8 @@ class PutStored(NamedTuple):
     budget: int
     ttl: float | None = None
     final: bool = False
+    source: int = EXPLICIT
+    accepted: bool = False
 
 
 @declare("delete_stored", since=FORMAT_7, role=Role.OPERATE, effect=Effect.FREES)
@@ -62,6 +71,8 @@ class IncrStored(NamedTuple):
     store: str
     key: str
     budget: int
+    source: int = EXPLICIT
+    accepted: bool = False
 
 
 @declare("expire_stored", since=FORMAT_7, role=Role.NODE, effect=Effect.MAINTAINS)
@@ -90,6 +101,8 @@ class ExpectParts(NamedTuple):
     budget: int
     ttl: float | None = None
     time: int = 0
+    source: int = EXPLICIT
+    accepted: bool = False
 
 
 @declare("add_part", since=FORMAT_7, role=Role.OPERATE, effect=Effect.ADDS)
@@ -106,3 +119,5 @@ class AddPart(NamedTuple):
     budget: int
     ttl: float | None = None
     time: int = 0
+    source: int = EXPLICIT
+    accepted: bool = False

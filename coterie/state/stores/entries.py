@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from coterie.state.commands import KEY_OVERHEAD
 from coterie.state.stores.parts import CONTENT, REASON, Parts, by_group
-from coterie.state.table_kinds import DIGEST_BYTES, REBUILT, Kind, Scope
+from coterie.state.table_kinds import DIGEST_BYTES, REBUILT, Copied, Kind, Scope
 from coterie.state.tables import Table, Tables, number_key, pack, text_key, unpack
 
 # Commands and changes put one of these before the name of a store. A key has a value or a group, never both.
@@ -27,6 +27,11 @@ class Value(NamedTuple):
     ttl: float | None
     value: bytes
     final: bool  # no put changes it
+    deadline: float | None = None  # This is the same as in `maps.StoredValue`.
+
+    def row(self) -> tuple[Any, ...]:
+        """Return the fields to store. Earlier formats have no deadline."""
+        return self[:5] if self.deadline is None else self
 
     @property
     def size(self) -> int:
@@ -55,7 +60,12 @@ Entry = Value | Group
 
 # {revision: value}, for each store
 VALUE_ROWS: Final = Kind[Value](
-    VALUES.encode(), pack, lambda data: Value(*unpack(data)), scope=Scope.OTHER, salvage=REBUILT, name_bytes=DIGEST_BYTES
+    VALUES.encode(),
+    lambda value: pack(value.row()),
+    lambda data: Value(*unpack(data)),
+    scope=Scope.OTHER,
+    salvage=REBUILT,
+    name_bytes=DIGEST_BYTES,
 )
 # {revision: group}, for each store
 GROUP_ROWS: Final = Kind[Group](
@@ -63,8 +73,13 @@ GROUP_ROWS: Final = Kind[Group](
 )
 # {store and key: (whether it has a value, revision)}
 PLACES: Final = Kind[tuple[bool, int]](b"s", ordered=False, scope=Scope.OTHER, salvage=REBUILT, index_of=(VALUE_ROWS, GROUP_ROWS))
-# {revision: (kind and store, key, ttl, size)}, for each `ttl_class`
-EXPIRING: Final = Kind[tuple[str, str, float, int]](b"x", scope=Scope.OTHER, salvage=REBUILT, name_bytes=2)
+# {revision: (kind and store, key, ttl, size, and the deadline if it has one)}, for each `ttl_class`
+EXPIRING: Final = Kind[tuple[Any, ...]](b"x", scope=Scope.OTHER, salvage=REBUILT, name_bytes=2)
+# {store: its budget when it was last empty}, from format 15 on
+BUDGETS: Final = Kind[int](b"jb", scope=Scope.ALL_ACTORS, salvage=Copied("budgets of empty stores"))
+
+# A store without a budget refuses new work beyond this many bytes. This limit is part of the protocol.
+UNBUDGETED_BYTES: Final = 1 << 30
 
 
 def size_of(key: str, content: bytes = b"") -> int:
@@ -90,10 +105,16 @@ class Store:
         self.name = name
         self.values = tables.open(VALUE_ROWS, text_key(name))
         self.groups = tables.open(GROUP_ROWS, text_key(name))
-        self.budget = 0  # that of the latest put, or of the first group. It applies to values and to groups separately
+        # The budget applies to values and to groups separately. It is 0 if the store has none, which is possible from format 15 on.
+        self.budget = 0
         self.dropped = 0  # values, for lack of room
         self.value_bytes = 0
         self.group_bytes = 0
+
+    @property
+    def limit(self) -> int:
+        """The bytes beyond which it drops values or, without a budget, refuses them."""
+        return self.budget or UNBUDGETED_BYTES
 
 
 class Entries(dict[str, Store]):
@@ -105,7 +126,7 @@ class Entries(dict[str, Store]):
         self._places = tables.open(PLACES)
         self._loading: dict[tuple[str, str], Group] = {}  # the groups of a snapshot, until they have all their parts
         self.parts = Parts(tables)
-        self.expiring: dict[int, Table[tuple[str, str, float, int]]] = {}  # by `ttl_class`. None is empty
+        self.expiring: dict[int, Table[tuple[Any, ...]]] = {}  # by `ttl_class`. None is empty
         self.size = 0  # bytes in all stores
 
     def entry(self, name: str, key: str) -> Entry | None:
@@ -132,7 +153,8 @@ class Entries(dict[str, Store]):
         self._count(store, entry, entry.size).add(revision, entry)
         self._places.add(text_key(store.name, entry.key), (isinstance(entry, Value), entry.revision))
         if entry.ttl is not None:
-            self._open_class(ttl_class(entry.ttl)).add(revision, (kind_of(entry) + store.name, entry.key, entry.ttl, entry.size))
+            deadline = entry.row()[5:] if isinstance(entry, Value) else ()
+            self._open_class(ttl_class(entry.ttl)).add(revision, (kind_of(entry) + store.name, entry.key, entry.ttl, entry.size, *deadline))
 
     def _remove(self, store: Store, entry: Entry) -> None:
         """Remove an entry. The parts of a group stay."""
@@ -156,7 +178,7 @@ class Entries(dict[str, Store]):
         store.group_bytes += size
         return store.groups
 
-    def _open_class(self, number: int) -> Table[tuple[str, str, float, int]]:
+    def _open_class(self, number: int) -> Table[tuple[Any, ...]]:
         if number not in self.expiring:
             self.expiring[number] = self._tables.open(EXPIRING, number.to_bytes(2))
         return self.expiring[number]
@@ -184,8 +206,8 @@ class Entries(dict[str, Store]):
             store = self[row[0]] = self._store(row[0])
             store.budget, store.dropped = row[1:3]
         elif kind == "stored":
-            name, key, final, content, revision, ttl, *_ = row
-            self._add(self[name], Value(key, revision, ttl, content, final))
+            name, key, final, content, revision, ttl, *later = row
+            self._add(self[name], Value(key, revision, ttl, content, final, *later[:1]))
         elif kind == "group":
             name, key, counts, changed, _, revision, ttl, *_ = row
             size = sum(map(size_of, [key, *counts]))
@@ -219,7 +241,7 @@ def _rows(stores: Iterable[tuple[Any, ...]], parts: Iterable[tuple[bytes, tuple[
     for name, budget, dropped, values, groups in stores:
         yield "store", name, budget, dropped
         for _, value in values:
-            yield "stored", name, value.key, value.final, value.value, value.revision, value.ttl
+            yield "stored", name, value.key, value.final, value.value, value.revision, value.ttl, *value.row()[5:]
         for _, group in groups:
             yield "group", name, group.key, content.get(group.id + REASON, {}), group.changed, b"", group.revision, group.ttl
             for part in content.get(group.id + CONTENT, {}).items():

@@ -30,8 +30,8 @@ class _Stamp(NamedTuple):
 class StoreTimers(Timers):
     """Pass it all changes after `revision`, and call `due` at `wake_at`."""
 
-    def __init__(self, stores: Entries, revision: int, elapsed: Elapsed, marked_at: float, now: float) -> None:
-        super().__init__(elapsed, marked_at, now)
+    def __init__(self, stores: Entries, revision: int, elapsed: Elapsed, marked_at: float, now: float, wall: float = 0.0) -> None:
+        super().__init__(elapsed, marked_at, now, wall)
         self._stores = stores
         self._inherited = revision  # `elapsed` gives the ages up to this revision, and the stamps give the others
         self._stamps: dict[int, list[_Stamp]] = {}  # by class, oldest first
@@ -75,10 +75,10 @@ class StoreTimers(Timers):
             self._stamps.pop(number, None)
             return
         stamps = self._stamps.get(number, [])
-        for position, (place, (name, key, ttl, size)) in enumerate(self._stores.expiring[number].items()):
+        for position, (place, (name, key, ttl, size, *deadline)) in enumerate(self._stores.expiring[number].items()):
             revision = int.from_bytes(place)
             stamp = bisect_left(stamps, (revision,))
-            end = ttl + (self._written_at(revision) if revision <= self._inherited else stamps[stamp].time)
+            end = self._inherited_end(revision, ttl, *deadline) if revision <= self._inherited else stamps[stamp].time + ttl
             if not position:
                 del stamps[:stamp]
                 self._next[number] = end

@@ -25,6 +25,7 @@ from coterie.actors.runtime import LightFuture
 from coterie.proto import warning_kinds
 from coterie.proto.packing import pack
 from coterie.proto.status_warnings import StatusWarning
+from coterie.state.maps import is_overdue
 from coterie.state.ports import Ports
 from coterie.state.state import Change, SharedState
 from coterie.state.stores.entries import VALUES, Value
@@ -158,7 +159,7 @@ class StoreNode:
         name = VALUES + question.store
         for key, revision in question.after.items():
             entry = self._state.stores.value(question.store, key)
-            if entry is not None and entry.revision > revision:
+            if entry is not None and entry.revision > revision and not is_overdue(entry.deadline, self._ports.wall()):
                 earlier = self._replaced.after((name, key), revision) if question.every else []
                 yield from ((key, each.value, each.revision) for each in (*earlier, entry))
 
@@ -214,16 +215,24 @@ class StoreNode:
                 self._ports.log.warning("%s", self._warning(name))
 
     def warnings(self, now: float) -> tuple[StatusWarning, ...]:
-        """Return a text for each store that drops values, or fills with groups."""
+        """Return a text for each store that drops values, or is filling up."""
         recent = [name for name, when in self._dropped_at.items() if now < when + WARNING_TIME]
         texts = [warning_kinds.STORE_FULL(self._warning(name)) for name in recent if name in self._state.stores]
         texts += [
             warning_kinds.STORE_GROUPS(
-                f"the open groups of the store {name!r} take {store.group_bytes:,} of its {store.budget:,} bytes, and more will be refused; "
+                f"the open groups of the store {name!r} take {store.group_bytes:,} of its {store.limit:,} bytes, and more will be refused; "
                 "close the abandoned ones (for Celery, see `celery coterie chords`), or raise the budget"
             )
             for name, store in self._state.stores.items()
-            if store.group_bytes > store.budget // 2
+            if store.group_bytes > store.limit // 2
+        ]
+        texts += [
+            warning_kinds.STORE_FILLING(
+                f"the store {name!r} has {store.value_bytes:,} bytes, and refuses values beyond {store.limit:,}; "
+                "delete values, give them a ttl, or set a budget, beyond which the store drops its oldest values"
+            )
+            for name, store in self._state.stores.items()
+            if not store.budget and store.value_bytes > store.limit // 2
         ]
         return tuple(texts)
 

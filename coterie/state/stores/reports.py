@@ -26,7 +26,7 @@ def _sum(name: str, stores: Sequence[Store]) -> StoreStatus:
         name=name,
         keys=sum(len(store.values) for store in stores),
         used=sum(store.value_bytes for store in stores),
-        budget=min(sum(store.budget for store in stores), 1 << 62),  # the encodings have 64 bits
+        budget=min(sum(store.limit for store in stores), 1 << 62),  # the encodings have 64 bits
         dropped=sum(store.dropped for store in stores),
         groups=sum(len(store.groups) for store in stores),
         groups_used=sum(store.group_bytes for store in stores),

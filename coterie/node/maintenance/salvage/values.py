@@ -101,7 +101,7 @@ class Stores(Part):
             digest = text_key(name)
             for _, body in old.rows(VALUE_ROWS.letter + digest):
                 value = Value(*unpack(body))
-                self._stores.load("stored", [name, value.key, value.final, value.value, value.revision, value.ttl])
+                self._stores.load("stored", [name, value.key, value.final, value.value, value.revision, value.ttl, value.deadline])
                 yield
             for _, body in old.rows(GROUP_ROWS.letter + digest):
                 yield from self._load_group(name, Group(*unpack(body)))
