@@ -4,7 +4,10 @@ See docs/internals/formats.md, "Topic command".
 
     delete   [3, 1, [topic, …]]
     retain   [3, 2, pattern, records | nil, bytes | nil, milliseconds | nil]
+    settings [3, 3, [field of `StoredSettings` | nil, …]]                      from format 15 on
     document [[pattern, records | nil, bytes | nil, milliseconds | nil], …]    all current rules, sorted by pattern
+
+If settings are stored, the document ends with [nil, [field of `StoredSettings` | nil, …]].
 
 A node that can read only formats 1 and 2 stops at such an entry. So a leader writes topic commands only if every server can read format 3.
 """
@@ -21,7 +24,7 @@ from coterie.proto.record_batch import is_name
 
 MAX_TOPICS: Final = 4096  # topics that an entry can delete
 MAX_RULES: Final = 1000  # maximum number of rules; a leader refuses more
-_DELETE, _RETAIN = 1, 2
+_DELETE, _RETAIN, _SETTINGS = 1, 2, 3
 
 
 class Rule(NamedTuple):
@@ -45,15 +48,39 @@ class Rule(NamedTuple):
         return self.records is None and self.size is None and self.age is None
 
 
+class StoredSettings(NamedTuple):
+    """The settings that decide what is deleted. None means that no value is given.
+
+    The fields are those of `Config`, but durations are in milliseconds.
+    """
+
+    retain_records: int | None = None
+    retain_bytes: int | None = None
+    retain_age: int | None = None
+    retain_total_bytes: int | None = None
+    archive_keep: int | None = None
+    retain_topics: tuple[Rule, ...] | None = None
+
+    def over(self, other: StoredSettings) -> StoredSettings:
+        """Return these values, and those of `other` where these have none."""
+        return other._replace(**{name: value for name, value in self._asdict().items() if value is not None})
+
+
+NO_SETTINGS: Final = StoredSettings()
+
+
 class TopicCommand(NamedTuple):
-    """A command that deletes topics, or if `rule` is not None, adds that rule."""
+    """A command that deletes topics, adds a rule, or stores the given settings."""
 
     delete: tuple[str, ...] = ()
     rule: Rule | None = None
+    settings: StoredSettings | None = None
 
 
 def encode_topics(command: TopicCommand) -> bytes:
     """Encode a command as the data of a log entry."""
+    if command.settings is not None:
+        return pack([FORMAT_3, _SETTINGS, command.settings])
     body = [_DELETE, list(command.delete)] if command.rule is None else [_RETAIN, *command.rule]
     return pack([FORMAT_3, *body])
 
@@ -68,16 +95,43 @@ def decode_topics(data: bytes) -> TopicCommand:
         return TopicCommand(delete=tuple(value[2]))
     if value[1:2] == [_RETAIN] and len(value) == 6:
         return TopicCommand(rule=_rule(value[2:]))
+    if value[1:2] == [_SETTINGS] and len(value) == 3:
+        return TopicCommand(settings=_settings(value[2]))
     raise WireError(f"topic command: {brief(value)} is neither a deletion nor a rule")
 
 
-def encode_rules(rules: Iterable[Rule]) -> bytes:
-    return pack(sorted(map(list, rules), key=lambda rule: str(rule[0]).encode()))
+def encode_rules(rules: Iterable[Rule], settings: StoredSettings = NO_SETTINGS) -> bytes:
+    rows = sorted(map(list, rules), key=lambda rule: str(rule[0]).encode())
+    return pack(rows if settings == NO_SETTINGS else [*rows, [None, settings]])
 
 
 def decode_rules(document: bytes) -> list[Rule]:
-    """Decode a document of rules. Raises WireError."""
-    return [_rule(value) for value in _unpacked(document)]
+    """Decode a document, and return its rules. Raises WireError."""
+    return _document(document)[0]
+
+
+def decode_settings(document: bytes | None) -> StoredSettings:
+    """Decode a document, and return its settings. Raises WireError."""
+    return NO_SETTINGS if document is None else _document(document)[1]
+
+
+def _document(document: bytes) -> tuple[list[Rule], StoredSettings]:
+    rows = _unpacked(document)
+    has_settings = bool(rows) and rows[-1].__class__ is list and len(rows[-1]) == 2 and rows[-1][0] is None
+    settings = _settings(rows.pop()[1]) if has_settings else NO_SETTINGS
+    return [_rule(row) for row in rows], settings
+
+
+def _settings(value: Any) -> StoredSettings:
+    if value.__class__ is list and len(value) == len(StoredSettings._fields):
+        *limits, rules = value
+        if all(map(_is_limit, limits)) and (rules is None or rules.__class__ is list):
+            return StoredSettings(*limits)._replace(retain_topics=None if rules is None else tuple(map(_rule, rules)))
+    raise WireError(f"topic command: {brief(value)} are not settings")
+
+
+def _is_limit(limit: Any) -> bool:
+    return limit is None or (limit.__class__ is int and 0 <= limit < 1 << 63)
 
 
 def _unpacked(data: bytes) -> list[Any]:
@@ -90,6 +144,6 @@ def _unpacked(data: bytes) -> list[Any]:
 def _rule(value: Any) -> Rule:
     if value.__class__ is not list or len(value) != 4 or not is_name(value[0]):
         raise WireError(f"topic command: {brief(value)} is not a rule")
-    if not all(limit is None or (limit.__class__ is int and 0 <= limit < 1 << 63) for limit in value[1:]):
+    if not all(map(_is_limit, value[1:])):
         raise WireError(f"topic command: {brief(value)} has a limit that is not a number")
     return Rule(*value)

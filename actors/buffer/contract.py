@@ -24,6 +24,7 @@ from coterie.actors.buffer.storage import Row, RowChange, Storage
 from coterie.actors.messages import Retention
 from coterie.proto.command import COMMANDS_TOPIC
 from coterie.proto.record_batch import time_of
+from coterie.proto.topic_command import NO_SETTINGS, Rule, StoredSettings
 
 MAX_TOPIC_BYTES: Final = 255
 MAX_MESSAGE_ID_BYTES: Final = 0xFFFF
@@ -512,15 +513,31 @@ class RetentionPolicy:
         kept: The limits of topics without a matching rule.
         rules: The rules of this node's `Config`.
         total: The limit for all topics together, in bytes. 0: no limit.
+        explicit: The settings that were given to this node. For the others, a stored value replaces the arguments above.
+            None: the node doesn't wait for stored values.
+
+    Attributes:
+        is_known: The node has the stored values. Until then it removes no records, since those on its disk may be stale.
+        settings: The explicit values, and the stored ones where there is none.
     """
 
-    def __init__(self, kept: TopicLimits = DEFAULT, rules: Iterable[Retention] = (), total: int = 0) -> None:
-        self._kept, self._rules, self.total = kept, _longest_first(rules), total
+    def __init__(
+        self, kept: TopicLimits = DEFAULT, rules: Iterable[Retention] = (), total: int = 0, explicit: StoredSettings | None = None
+    ) -> None:
+        self._configured = kept, tuple(rules), total
+        self.explicit = explicit or NO_SETTINGS
+        self.is_known = explicit is None
         self._of = lru_cache(REMEMBERED)(self._find)
         self.set_overrides(())
 
-    def set_overrides(self, overrides: Iterable[Retention]) -> None:
-        """Set the rules of the cluster, which have priority over those of `Config`."""
+    def set_overrides(self, overrides: Iterable[Retention], stored: StoredSettings = NO_SETTINGS) -> None:
+        """Set the cluster's stored settings, and its rules, which override all settings."""
+        kept, rules, total = self._configured
+        self.settings = given = self.explicit.over(stored)
+        age = kept.age if given.retain_age is None else given.retain_age / 1000
+        self._kept = TopicLimits(given.retain_records or kept.records, given.retain_bytes or kept.size, age)
+        self._rules = _longest_first(rules if given.retain_topics is None else map(as_retention, given.retain_topics))
+        self.total = total if given.retain_total_bytes is None else given.retain_total_bytes
         self._overrides = _longest_first(overrides)
         self._of.cache_clear()
         self.ages = bool(self._kept.age) or any(rule.age for rule in (*self._overrides, *self._rules))
@@ -535,6 +552,14 @@ class RetentionPolicy:
             next((rule.size for rule in rules if rule.size is not None), self._kept.size),
             next((rule.age for rule in rules if rule.age is not None), self._kept.age),
         )
+
+
+def as_retention(rule: Rule) -> Retention:
+    return Retention(rule.pattern, rule.records, rule.size, None if rule.age is None else rule.age / 1000)
+
+
+def as_rule(retention: Retention) -> Rule:
+    return Rule(retention.pattern, retention.records, retention.size, None if retention.age is None else int(retention.age * 1000))
 
 
 def _longest_first(rules: Iterable[Retention]) -> Sequence[Retention]:

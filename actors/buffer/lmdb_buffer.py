@@ -96,6 +96,7 @@ from coterie.proto.formats import FORMAT_2, FORMAT_3, FORMAT_4, FORMAT_15, NEWES
 
 if TYPE_CHECKING:
     from coterie.actors.disk.lmdb_env import Database, Transaction
+from coterie.proto.topic_command import NO_SETTINGS, decode_settings
 
 T = TypeVar("T")
 
@@ -563,7 +564,8 @@ class _Writer:
         if change.roster is not None:
             put(KEY_ROSTER, seal(KEY_ROSTER, pack_document(change.roster)), db=self._buffer._meta)
         if change.retention is not None:
-            self._buffer._environment.raise_format(self._transaction, FORMAT_3)
+            form = FORMAT_3 if decode_settings(change.retention) == NO_SETTINGS else FORMAT_15
+            self._buffer._environment.raise_format(self._transaction, form)
             put(KEY_RETENTION, seal(KEY_RETENTION, pack_document(change.retention)), db=self._buffer._meta)
         if change.deleting is not None:
             put(KEY_DELETING, seal(KEY_DELETING, pack_deleting(change.deleting)), db=self._buffer._meta)

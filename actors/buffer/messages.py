@@ -118,6 +118,11 @@ class CursorsMoved:
 
 
 @attrs.define(eq=False)
+class SettingsKnown:
+    """Tells the buffer writer that it has got the settings which the cluster has stored."""
+
+
+@attrs.define(frozen=True)
 class HandlerPresent:
     """From delivery to the buffer writer: whether a handler is registered.
 

@@ -30,6 +30,7 @@ from coterie.actors.buffer.contract import (
     StoredBatch,
     TopicState,
     Trim,
+    as_retention,
     extended,
     level,
 )
@@ -45,6 +46,7 @@ from coterie.actors.buffer.messages import (
     NeedsChanged,
     Restore,
     RestoreRoster,
+    SettingsKnown,
     Stored,
     StoreNow,
 )
@@ -56,13 +58,12 @@ from coterie.actors.buffer.snapshot_check import Content
 from coterie.actors.buffer.snapshots import check, restore, restore_arriving, restore_roster
 from coterie.actors.disk.data_dir import least_free
 from coterie.actors.errors import DiskFull, InvalidRequest, Overloaded, StorageError
-from coterie.actors.messages import Retention
 from coterie.actors.reserve import dispensable_limit
 from coterie.actors.runtime import Actor, Crash
 from coterie.proto.command import CHANNELS, STATE_TOPIC
 from coterie.proto.errors import WireError
 from coterie.proto.record_batch import time_of
-from coterie.proto.topic_command import decode_rules
+from coterie.proto.topic_command import decode_rules, decode_settings
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 
 MOST_ROWS: Final = 1 << 16  # One record holds at most this many bytes of message ids.
@@ -92,6 +93,7 @@ BufferWriterMessage = (
     | Restore
     | RestoreRoster
     | HandlerPresent
+    | SettingsKnown
     | FindBacklog
     | NeedsChanged
     | StoreNow
@@ -220,7 +222,7 @@ class BufferWriter(Actor[BufferWriterMessage]):
     def _set_rules(self, document: bytes | None) -> None:
         """Set the cluster's retention rules, which override those of `Config`."""
         rules = decode_rules(document) if document is not None else []
-        self._retention.set_overrides([Retention(r.pattern, r.records, r.size, None if r.age is None else r.age / 1000) for r in rules])
+        self._retention.set_overrides(map(as_retention, rules), decode_settings(document))
 
     def on_start(self) -> None:
         self.wake_at(self._pass_at)
@@ -243,6 +245,9 @@ class BufferWriter(Actor[BufferWriterMessage]):
             return self._keep_state(message)
         elif type(message) is FindBacklog:
             return self._find_backlog()
+        elif type(message) is SettingsKnown:
+            self._retention.is_known = True
+            self._pass_after, self._pass_at = None, self._rest_until
         elif type(message) is StoreNow:
             self._write()
         elif type(message) is MakeSafe:
@@ -524,6 +529,9 @@ class BufferWriter(Actor[BufferWriterMessage]):
 
         A topic has a surplus if it exceeds its retention limits or `size` bytes, or has batches from before `since`.
         """
+        # A node that lacks room could never catch up, so it goes by the last settings that it has seen.
+        if not (self._retention.is_known or self._short or name in CHANNELS):
+            return None
         kept = self._retention.of(name)
         size, below = min(size, kept.size), topic.next_seq - kept.records
         if self._left_by_snapshot.get(name, 0) > topic.first_seq:

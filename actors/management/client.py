@@ -37,6 +37,7 @@ from coterie.proto.generated import client_pb2 as client
 from coterie.proto.generated import cluster_pb2 as cluster
 from coterie.proto.generated import node_pb2 as node
 from coterie.proto.status_warnings import StatusWarning
+from coterie.proto.topic_command import StoredSettings, TopicCommand, encode_topics
 from coterie.transport.direct_stream import DirectStream
 from coterie.transport.grpc_client import CallResult, ChannelPool, ClientStream, Metadata
 
@@ -181,6 +182,11 @@ class NodeClient:
         Returns True.
         """
         request = node.ChangeTopicsRequest(delete=delete, pattern=rule.pattern, records=rule.records, bytes=rule.size, age=rule.age)
+        return self._call(address, _NODE + "ChangeTopics", request, timeout, node.ChangeTopicsReply, lambda _: True)
+
+    def store_settings(self, address: str, settings: StoredSettings, timeout: float) -> LightFuture:
+        """Ask the leader to store settings. Returns True."""
+        request = node.ChangeTopicsRequest(settings=encode_topics(TopicCommand(settings=settings)))
         return self._call(address, _NODE + "ChangeTopics", request, timeout, node.ChangeTopicsReply, lambda _: True)
 
     def status(self, address: str, timeout: float) -> LightFuture:

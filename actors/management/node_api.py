@@ -25,9 +25,11 @@ from coterie.actors.replication.messages import MOST_TROUBLES, HandlerTrouble
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.futures import refused
 from coterie.proto.command import COMMANDS_TOPIC
+from coterie.proto.errors import WireError
 from coterie.proto.generated import node_pb2 as node
 from coterie.proto.record_batch import is_name
 from coterie.proto.status_warnings import Facts, StatusWarning
+from coterie.proto.topic_command import NO_SETTINGS, StoredSettings, decode_topics
 from coterie.transport.grpc_server import Call, CallRefused, Method
 from coterie.transport.quota import Quota
 from coterie.transport.tokens import Role
@@ -115,6 +117,7 @@ class NodePorts:
         keep_positions(node_id, {topic: next record}): Stores the position of that member's handler. Returns whether none was stored before.
         positions(node_id, ends): Returns the stored position as `StoredPosition`. If there is none and `ends` is set, returns the ends of the topics.
         shortfall({topic: next record}): Returns how many of those records are removed here, and whether one is unreadable. It reads the disk.
+        store_settings(settings): Returns the future of a `StoreSettings`.
         warnings(node_id, texts, failed): Replaces that member's warnings.
         call_back(node_id, raft_addr, grpc_addr): Connects to that member, and returns the fields of `CallBackReply`. It blocks.
     """
@@ -123,6 +126,7 @@ class NodePorts:
         forward_id, None, NotLeader()
     )
     session_closed: Callable[[Hashable], object] = lambda session: None
+    store_settings: Callable[[StoredSettings], LightFuture] = attrs.field(default=refuse, kw_only=True)
     acks: Callable[[str, dict[str, int], bool, int, list[HandlerTrouble] | None], object] = lambda *acks: None
     follow: Callable[[str, dict[str, int]], FollowSource] = refuse
     read_from: Callable[[bool, str], LightFuture] = lambda lease, channel: refused(NotLeader())
@@ -287,6 +291,13 @@ class _Node:
         return node.TransferReply()
 
     def change_topics(self, request: node.ChangeTopicsRequest, call: Call) -> Message:
+        if request.settings:
+            try:
+                settings = decode_topics(request.settings).settings or NO_SETTINGS
+            except WireError as error:
+                raise InvalidRequest(str(error)) from None
+            wait_for(self._ports.store_settings(settings), call, READ_PATIENCE)
+            return node.ChangeTopicsReply()
         limits = [getattr(request, name) if request.HasField(name) else None for name in ("records", "bytes", "age")]
         rule = SetRetention(Retention(request.pattern, *limits))
         carry_out(self._service, DeleteTopics(tuple(request.delete)) if request.delete else rule, call)

@@ -7,8 +7,8 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from heapq import nsmallest
 from typing import Any, NamedTuple
 
-from coterie.actors.buffer.contract import ReplicationBuffer, RetentionPolicy
-from coterie.actors.errors import CoterieError, InvalidRequest
+from coterie.actors.buffer.contract import ReplicationBuffer, RetentionPolicy, as_rule
+from coterie.actors.errors import CoterieError, InvalidRequest, VersionMismatch
 from coterie.actors.messages import DeleteTopics, Retention, RosterMember, SetRetention, TopicStatus
 from coterie.actors.raft.messages import Propose
 from coterie.actors.replication.messages import (
@@ -18,6 +18,7 @@ from coterie.actors.replication.messages import (
     GetStalled,
     GetTopicEnds,
     ReplicationView,
+    StoreSettings,
     Topology,
 )
 from coterie.actors.replication.publish_checks import check_name, check_timeout, check_topic
@@ -27,10 +28,11 @@ from coterie.actors.runtime import LightFuture, Ref, gather
 from coterie.actors.runtime.durations import LONGEST
 from coterie.proto import warning_kinds
 from coterie.proto.errors import brief
+from coterie.proto.formats import FORMAT_15
 from coterie.proto.status_warnings import StatusWarning
-from coterie.proto.topic_command import MAX_RULES, MAX_TOPICS, Rule, TopicCommand, encode_topics
+from coterie.proto.topic_command import MAX_RULES, MAX_TOPICS, TopicCommand, encode_topics
 
-AdminMessage = GetReplicationView | GetTopicEnds | DeleteTopics | SetRetention
+AdminMessage = GetReplicationView | GetTopicEnds | DeleteTopics | SetRetention | StoreSettings
 
 
 class Administration:
@@ -53,8 +55,20 @@ class Administration:
             self._report.answer(reply, message.most, self._part())
         elif isinstance(message, GetTopicEnds):
             reply.set(dict(self._part().known))
+        elif isinstance(message, StoreSettings):
+            self._store_settings(message, reply)
         else:
             self._propose(message, reply)
+
+    def _store_settings(self, message: StoreSettings, reply: LightFuture) -> None:
+        topology = self.topology
+        if not topology.leads:
+            reply.fail(topology.not_leader())
+        elif not topology.all_read(FORMAT_15, topology.leader_id):
+            reply.fail(VersionMismatch("some nodes may run a version of coterie before 0.12.0; start and upgrade all nodes first"))
+        else:
+            entry = encode_topics(TopicCommand(settings=message.settings))
+            self._raft.ask(Propose(entry, term=topology.term), block=False).pass_to(reply)
 
     def _propose(self, message: DeleteTopics | SetRetention, reply: LightFuture) -> None:
         topology = self.topology
@@ -94,7 +108,7 @@ def topic_command(message: DeleteTopics | SetRetention, known: Collection[str], 
             raise InvalidRequest(f"{name}={brief(value)}: give a whole number above zero")
     if rule.age is not None and (rule.age.__class__ not in (int, float) or not 0 <= rule.age <= LONGEST):
         raise InvalidRequest(f"age={brief(rule.age)}: give seconds, or 0 for no limit")
-    made = Rule(rule.pattern, rule.records, rule.size, None if rule.age is None else int(rule.age * 1000))
+    made = as_rule(rule)
     if rules >= MAX_RULES and not made.empty:
         raise InvalidRequest(
             f"pattern={brief(rule.pattern)}: there are already {MAX_RULES} rules; remove some, or use patterns that match more topics"

@@ -14,6 +14,7 @@ from coterie.actors.messages import Failing, Publish, RosterMember, TopicStatus
 from coterie.proto.command import COMMANDS_TOPIC
 from coterie.proto.record_batch import Record
 from coterie.proto.status_warnings import StatusWarning
+from coterie.proto.topic_command import StoredSettings
 
 
 @attrs.define(eq=False)
@@ -304,6 +305,12 @@ class Topology:
         """
         return frozenset([name for name, newest in self.reads.items() if newest < form])
 
+    def all_read(self, form: int, node: str) -> bool:
+        """Return whether `node` knows that all members read a format of the log."""
+        # A member outside the quorum doesn't know the servers, so it would overlook one that is away.
+        knows_servers = self.leads or bool(self.leader_id and self.servers)
+        return knows_servers and not self.lacking(form) and self.unknown_servers <= {node}
+
     @property
     def unknown_servers(self) -> frozenset[str]:
         """The servers whose version gossip doesn't tell, because they are away."""
@@ -399,6 +406,13 @@ class ReplicationView:
     failing: tuple[Failing, ...] = ()
     dead_letters: dict[str, int] = attrs.field(factory=dict)
     left_out: int = 0  # This counts the topics beyond the requested limit.
+
+
+@attrs.define(frozen=True)
+class StoreSettings:
+    """Ask the leader's publisher to store these settings. Returns the index in the log."""
+
+    settings: StoredSettings
 
 
 @attrs.define(frozen=True)

@@ -39,7 +39,7 @@ from coterie.proto.record_batch import (
     kind_of,
 )
 from coterie.proto.roster import RosterCommand, decode_command
-from coterie.proto.topic_command import Rule, TopicCommand, decode_rules, encode_rules
+from coterie.proto.topic_command import Rule, TopicCommand, decode_rules, decode_settings, encode_rules
 
 
 class Placed(NamedTuple):
@@ -93,6 +93,7 @@ class StateMachine:
 
     Attributes:
         retention: The retention rules of the cluster, by pattern. None before the first topic command.
+        settings: The settings that the cluster has stored.
         unheard_conflicts: The publisher takes these, and makes dead letters of them.
     """
 
@@ -107,6 +108,7 @@ class StateMachine:
         retention: bytes | None = None,
     ) -> None:
         self.retention = _rules(retention)
+        self.settings = decode_settings(retention)
         self.roster = roster if roster is not None else Roster()
         self.next_seqs: dict[str, int] = dict(next_seqs or {})
         self.applied = applied
@@ -131,6 +133,7 @@ class StateMachine:
         rules = _rules(retention)
         self.roster.become(roster)
         self.retention = rules
+        self.settings = decode_settings(retention)
         self.next_seqs = dict(next_seqs)
         self.applied = applied
         self._recent_ids = {r.message_id: (r.seq, r.index) for r in window}
@@ -180,15 +183,17 @@ class StateMachine:
         return [self._place(index, batch) for batch in batches]
 
     def _change_topics(self, command: TopicCommand) -> None:
-        before = self.retention
-        self.retention = rules = dict(before or {})
+        before = self.retention, self.settings
+        self.retention = rules = dict(self.retention or {})
+        if command.settings is not None:
+            self.settings = command.settings.over(self.settings)
         if command.rule is not None:
             rules.pop(command.rule.pattern, None)
             if not command.rule.empty:
                 rules[command.rule.pattern] = command.rule
         self._changes.deleted.update((topic, self.next_seqs[topic]) for topic in command.delete if topic in self.next_seqs)
-        if rules != before:
-            self._changes.retention = encode_rules(rules.values())
+        if (rules, self.settings) != before:
+            self._changes.retention = encode_rules(rules.values(), self.settings)
 
     def take_changes(self) -> Changes:
         """Return the changes since the last call."""

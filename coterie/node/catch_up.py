@@ -29,9 +29,18 @@ class CatchUp:
 
     Args:
         changed: Called when `done` becomes true.
+        log_applied: Called before that, at least once, when only the handler and the shared state may still be behind.
     """
 
-    def __init__(self, components: Components, observed: Observed, when_done: WhenDone, changed: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        components: Components,
+        observed: Observed,
+        when_done: WhenDone,
+        changed: Callable[[], None],
+        log_applied: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._log_applied = log_applied
         self._components, self._observed, self._when_done, self._changed = components, observed, when_done, changed
         self.done = False
         self._check_at: float | None = None  # A node outside the quorum next asks the leader at this time.
@@ -106,6 +115,7 @@ class CatchUp:
 
     def _applied(self, goal: int, counted: dict[str, LightFuture]) -> None:
         if goal == self._goal and all(asked.error is None for asked in counted.values()):
+            self._log_applied()
             self._awaits_handler = True
             handled = self._components.replication.commands.ask(AwaitCommands(counted[COMMANDS_TOPIC].get()), block=False)
             # Go on even if the handler has stopped applying commands. The status reports that, and waiting would not solve it.
@@ -127,6 +137,7 @@ class CatchUp:
 
     def _finish(self) -> None:
         if not self.done:
+            self._log_applied()
             self.done, self._check_at = True, None
             self._changed()
 

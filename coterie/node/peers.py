@@ -27,7 +27,15 @@ from coterie.actors.quorum.topology import META_RAFT
 from coterie.actors.raft.log import RaftLog
 from coterie.actors.raft.messages import MakeDurable, TakeSnapshot
 from coterie.actors.replication.following import FollowStream
-from coterie.actors.replication.messages import AcksArrived, AcksWanted, ForwardedBatch, HandlerTrouble, SessionClosed, Topology
+from coterie.actors.replication.messages import (
+    AcksArrived,
+    AcksWanted,
+    ForwardedBatch,
+    HandlerTrouble,
+    SessionClosed,
+    StoreSettings,
+    Topology,
+)
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.futures import refused, then
 from coterie.actors.state_file import StateFile
@@ -267,6 +275,7 @@ class Peers:
             state=self._handler_state,
             reach=state.reach,
             whole=state.whole,
+            store_settings=lambda settings: self._running().publisher.ask(StoreSettings(settings), block=False),
             keep_positions=self._kept.keep,
             positions=self._positions,
             shortfall=lambda cursors: shortfall(buffer, cursors),

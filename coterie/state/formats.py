@@ -170,10 +170,7 @@ class FormatGate:
         return f"the version of {', '.join(sorted(self._unknown))} is unknown; start that node, or remove it from the quorum"
 
     def _all_read(self, form: int) -> bool:
-        topology = self._topology
-        # A member outside the quorum doesn't know the servers, so it would overlook one that is away.
-        knows_servers = topology.leads or bool(topology.leader_id and topology.servers)
-        return knows_servers and not topology.lacking(form) and not self._unknown
+        return self._topology.all_read(form, self._node)
 
     def _newest_common(self) -> int:
         """Return the newest format that all members are known to read."""

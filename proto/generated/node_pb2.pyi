@@ -85,18 +85,20 @@ class TransferReply(_message.Message):
     def __init__(self, failure: _Optional[_Union[Failure, _Mapping]] = ...) -> None: ...
 
 class ChangeTopicsRequest(_message.Message):
-    __slots__ = ("delete", "pattern", "records", "bytes", "age")
+    __slots__ = ("delete", "pattern", "records", "bytes", "age", "settings")
     DELETE_FIELD_NUMBER: _ClassVar[int]
     PATTERN_FIELD_NUMBER: _ClassVar[int]
     RECORDS_FIELD_NUMBER: _ClassVar[int]
     BYTES_FIELD_NUMBER: _ClassVar[int]
     AGE_FIELD_NUMBER: _ClassVar[int]
+    SETTINGS_FIELD_NUMBER: _ClassVar[int]
     delete: _containers.RepeatedScalarFieldContainer[str]
     pattern: str
     records: int
     bytes: int
     age: float
-    def __init__(self, delete: _Optional[_Iterable[str]] = ..., pattern: _Optional[str] = ..., records: _Optional[int] = ..., bytes: _Optional[int] = ..., age: _Optional[float] = ...) -> None: ...
+    settings: bytes
+    def __init__(self, delete: _Optional[_Iterable[str]] = ..., pattern: _Optional[str] = ..., records: _Optional[int] = ..., bytes: _Optional[int] = ..., age: _Optional[float] = ..., settings: _Optional[bytes] = ...) -> None: ...
 
 class ChangeTopicsReply(_message.Message):
     __slots__ = ("failure",)

@@ -33,6 +33,7 @@ from coterie.actors.disk.presence import RunningFile, describe_exit
 from coterie.actors.errors import BindFailed, ConfigError, CoterieError, StorageError, Unreachable
 from coterie.actors.host_process import forks, green, preloading
 from coterie.node.ipc.codec import decode, encode
+from coterie.proto.topic_command import StoredSettings
 from coterie.transport.logs import Log
 from coterie.transport.socket_paths import MAX_SOCKET_PATH, short_temporary_directory
 
@@ -68,7 +69,9 @@ def node_settings(config: Config) -> dict[str, Any]:
     settings = {name: getattr(config, name) for name in SETTINGS if name not in LOCAL}
     # Only `hosts` and a secret imply settings. Without them, it must not restart the node that a process spells out a default.
     implies = config.hosts or config.has_secret
-    return settings | {"explicit": tuple(name for name in config.explicit if implies and settings.get(name, ...) == _DEFAULTS.get(name))}
+    # But only an explicit value changes a stored setting, also back to its default.
+    relevant = [name for name in config.explicit if implies or name in StoredSettings._fields]
+    return settings | {"explicit": tuple(name for name in relevant if settings.get(name, ...) == _DEFAULTS.get(name))}
 
 
 def with_absolute_paths(config: Config) -> Config:

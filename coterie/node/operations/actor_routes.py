@@ -77,12 +77,13 @@ class Archive(NamedTuple):
     """This node's archive, which outlasts an erasure.
 
     Attributes:
-        url, keep: The settings `archive` and `archive_keep`.
+        url: The setting `archive`.
+        keep: Returns the seconds of `archive_keep`.
         ask_status: Asks for the `ClusterStatus`, since only the leader knows the lineages.
     """
 
     url: str
-    keep: float
+    keep: Callable[[], float]
     ask_status: Callable[[], LightFuture]
 
 
@@ -342,7 +343,7 @@ def _kept_in_archive(archive: Archive) -> Procedure[Document]:
     lineages = None
     if status is not None and status.lineage and status.url.rstrip("/") == archive.url.rstrip("/"):
         lineages = list(status.other_lineages)
-    return {"url": archive.url, "keepSeconds": archive.keep, "otherLineages": lineages}
+    return {"url": archive.url, "keepSeconds": archive.keep(), "otherLineages": lineages}
 
 
 def _erase_mentions(node: Node, command: EraseMentions, is_stepwise: bool) -> Procedure[Document]:
