@@ -245,9 +245,6 @@ class BufferWriter(Actor[BufferWriterMessage]):
             return self._keep_state(message)
         elif type(message) is FindBacklog:
             return self._find_backlog()
-        elif type(message) is SettingsKnown:
-            self._retention.is_known = True
-            self._pass_after, self._pass_at = None, self._rest_until
         elif type(message) is StoreNow:
             self._write()
         elif type(message) is MakeSafe:
@@ -256,11 +253,18 @@ class BufferWriter(Actor[BufferWriterMessage]):
             return self._restore(message)
         elif type(message) is RestoreRoster:
             return self._restore_roster(message)
-        elif type(message) is HandlerPresent:
+        else:
+            self._note(message)
+        return None
+
+    def _note(self, message: BufferWriterMessage) -> None:
+        if type(message) is HandlerPresent:
             self._set_handler(message)
+        elif type(message) is SettingsKnown:
+            self._retention.is_known = True
+            self._pass_after, self._pass_at = None, self._rest_until
         else:
             self.log.warning("unexpected message: a %s", type(message).__name__)
-        return None
 
     def _set_handler(self, message: HandlerPresent) -> None:
         until = math.inf if message.present else time.monotonic() + HANDLER_PATIENCE

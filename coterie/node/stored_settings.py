@@ -15,6 +15,7 @@ from coterie.actors.replication.messages import AwaitHorizon, StoreSettings
 from coterie.actors.runtime import LightFuture, WhenDone
 from coterie.node.start import Components
 from coterie.proto.formats import FORMAT_15
+from coterie.transport.logs import Log
 
 PATIENCE: Final = 5.0  # The node waits this many seconds for the leader's answer.
 PAUSE: Final = 1.0  # After a failure, the node asks again after this many seconds.
@@ -27,7 +28,8 @@ class SettingsKeeper:
         next_time: When to call `on_wake`, or None.
     """
 
-    def __init__(self, components: Components, observed: Observed, when_done: WhenDone) -> None:
+    def __init__(self, components: Components, observed: Observed, when_done: WhenDone, log: Log) -> None:
+        self._log = log
         self._components = components
         self._observed = observed
         self._when_done = when_done
@@ -71,7 +73,10 @@ class SettingsKeeper:
         self._when_done(asked, self._answered)
 
     def _answered(self, asked: LightFuture) -> None:
-        if asked.error is not None:
+        if asked.error is None:
+            given = self._components.replication.retention.explicit._asdict()
+            self._log.info("the cluster has stored this node's %s", ", ".join(name for name in given if given[name] is not None))
+        else:
             self._is_due = True
             self.next_time = time.monotonic() + PAUSE
 

@@ -311,3 +311,11 @@ def test_greenlets_wait_at_once_and_get_callbacks(tmp_path):
         [sys.executable, "-c", GREENLETS], cwd=tmp_path, capture_output=True, text=True, timeout=4 * TIMEOUT, check=False
     )
     assert ended.stdout == "then 20\n", ended.stderr
+
+
+def test_the_default_budget_leaves_that_of_the_store(node):
+    backend = create().backend
+    name = backend.store().name
+    node.store(name, bytes, budget="30GiB").put("first", b"")
+    backend.mark_as_done("id", 7)
+    assert [each.budget for each in node.status().stores if each.name == name] == [30 << 30]

@@ -11,7 +11,9 @@ import threading
 import time
 import weakref
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from operator import methodcaller
 from typing import Any
 
 import httpx
@@ -22,6 +24,7 @@ import pytest
 from coterie import AsyncCluster, Cluster, Config, CoterieError, InvalidRequest, NoQuorum, RevisionConflict, UndecodablePayload
 from coterie.actors.runtime import LightFuture
 from coterie.maps import Deleted, Expired, Map, Maps, Put, Snapshot, Watch
+from coterie.sdk.shared import map_copy
 from coterie.state.messages import MapChanges, StateRead, WatchMap
 from coterie.testing import FREE_PORT, LocalCluster, in_memory
 from tests.support.waiting import PATIENT, eventually
@@ -177,18 +180,23 @@ def test_the_management_api_shows_values_that_are_not_json(three: LocalCluster) 
         assert next(line["event"] for line in lines if line["event"] != "heartbeat") == "deleted"
 
 
-def test_a_value_of_another_type_is_absent_for_a_tolerant_reader(
+def test_a_value_of_another_type_raises_even_with_a_default(
     flags: Map[Flag], three: LocalCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A mistake with `coterie map put` must not stop every process that reads a flag."""
+    """An entry of a block list that doesn't fit must not look absent."""
     flags.put("good", Flag(True))
     three["n1"].map(flags.name).put("checkout", {"onn": True})
     with flags.watch() as changes:
         snapshot = next(changes)
     assert isinstance(snapshot, Snapshot)
     for values in (flags.view, flags.view.copy(), snapshot.values):
-        assert values.get("checkout") is None and values.get("checkout", Flag(False)) == Flag(False)
-        assert dict(values.items()) == {"good": Flag(True)} and list(values.values()) == [Flag(True)]
+        for read in (methodcaller("get", "checkout"), methodcaller("get", "checkout", Flag(False))):
+            with pytest.raises(UndecodablePayload, match="key 'checkout'"):
+                read(values)
+        for each in (values.items(), values.values()):
+            with pytest.raises(UndecodablePayload, match="key 'checkout'"):
+                list(each)
+        assert (values.get("good"), values.get("absent", Flag(False))) == (Flag(True), Flag(False))
         assert set(values) == {"good", "checkout"}
         with pytest.raises(UndecodablePayload, match="correct it with `coterie map put`"):
             values["checkout"]
@@ -231,6 +239,23 @@ def test_a_view_is_not_empty_because_its_node_has_just_started(early: MapChanges
     node.streams[-1].ask(whole).get(timeout=20)
     reader.join(20)
     assert seen == [1]
+    maps.close()
+
+
+def test_a_view_raises_until_its_node_has_had_the_maps(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(map_copy, "PATIENCE", 0.0)
+    node = StartingNode()
+    maps = Maps(lambda: node, Map)
+    blocked = maps.get("blocked", None).view
+    with ThreadPoolExecutor(1) as threads:
+        read = threads.submit(lambda: "eve" in blocked)
+        eventually(lambda: node.streams)[0].ask(MapChanges("blocked", (), 0, snapshot=True)).get(timeout=20)
+        with pytest.raises(NoQuorum, match="has never had the cluster's maps"):
+            read.result(20)
+        node.has_quorum = True
+        eventually(lambda: len(node.streams) == 2)
+        node.streams[-1].ask(MapChanges("blocked", (("eve", b"1", 5, False),), 5, snapshot=True)).get(timeout=20)
+    assert "eve" in blocked
     maps.close()
 
 

@@ -205,3 +205,12 @@ def test_a_watch_times_out_if_a_signal_handler_outlasts_its_timeout(nodes):
         sender.join()
         signal.signal(signal.SIGUSR1, before)
     assert not rescued.is_set()
+
+
+def test_a_caller_without_a_budget_leaves_that_of_the_store(nodes):
+    node = nodes["n2"]
+    node.store("large", budget="3GiB").put("a", 1)
+    for name in ("large", "unbudgeted"):
+        node.store(name).put("b", 2)
+    budgets = {store.name: store.budget for store in node.status().stores}
+    assert (budgets["large"], budgets["unbudgeted"]) == (3 << 30, 1 << 30)

@@ -74,7 +74,7 @@ def test_maps_and_locks_of_format_5_stay():
     node.apply(PUT, Acquire("billing", "n2", "p", 1, 3600.0))
     assert (node.state.format, node.proposed) == (FORMAT_5, []), "a follower that doesn't use the state leaves the format alone"
     assert isinstance(node.do(Acquire("other", "n1", "q", 1, 3600.0)), Granted)
-    assert (node.state.format, node.state.maps["m"]["k"].revision, node.state.locks.holder("billing").token) == (OLDEST_PEER, 1, 2)
+    assert (node.state.format, node.state.maps["m"]["k"].revision, node.state.locks.holder("billing").token) == (NEWEST_FORMAT, 1, 2)
 
 
 def test_held_requests_keep_their_order_and_no_later_one_overtakes_them():
@@ -87,7 +87,7 @@ def test_held_requests_keep_their_order_and_no_later_one_overtakes_them():
             commit(node)
     (records, _), node.held = *node.held, []
     node.core.apply(records)
-    assert node.state.format == OLDEST_PEER
+    assert node.state.format == NEWEST_FORMAT
     node.ask(request(puts[3]))  # The core has had no pass since the format began.
     assert [each for each in node.proposed if isinstance(each, PutKey)] == puts
 

@@ -165,7 +165,7 @@ def test_a_large_group_goes_in_steps_and_its_key_is_free_at_once():
     assert node.proposed.count(ExpireStored([])) > 10
     assert parts(node) == {"p39": b"new"}
     node.do(DeleteStored("s", "g"))
-    assert {key[:1] for key, _ in restart(node).copy()} == {b"A"}  # Only the marks of the formats remain.
+    assert {key[:1] for key, _ in restart(node).copy()} == {b"A", b"j"}  # Only the marks and the budget remain.
 
 
 def test_a_store_shrinks_to_a_lower_budget_in_steps():
@@ -250,7 +250,7 @@ def test_values_with_any_times_to_live_expire_soon_and_never_early(seed, electio
                 assert node.time >= ends.pop(key)
             else:  # each new leader loses the time since the last record, which is at most two seconds
                 assert node.time < end + (10 if elections else 1)
-    assert not ends and {key[:1] for key, _ in restart(node).copy()} == {b"A"}  # Only the marks of the formats remain.
+    assert not ends and {key[:1] for key, _ in restart(node).copy()} == {b"A", b"j"}  # Only the marks and the budget remain.
 
 
 # -- reads of the storage -----------------------------------------------------------------------------------------------------------

@@ -272,8 +272,8 @@ def test_a_node_never_skips_a_command_of_a_later_version(state: Numbered) -> Non
 def test_later_versions_can_append_fields(state: Numbered) -> None:
     assert decode_result(state.apply(1, "put", pack([1, "flags", "a", b"1", None, None, "new"]))) == Done(1)
     assert decode_result(pack([0, 5, "new"])) == Done(5)
-    state = state.restored([pack(["state", 1, 5, 2, 0, [], "new"]) + pack(["key", "flags", "a", b"1", 5, None, "new"])])
-    assert (state.revision, state.term, state.maps.entry("flags", "a")) == (5, 2, (b"1", 5, None))
+    state = state.restored([pack(["state", 1, 5, 2, 0, [], "new"]) + pack(["key", "flags", "a", b"1", 5, None, None, "new"])])
+    assert (state.revision, state.term, state.maps.entry("flags", "a")) == (5, 2, (b"1", 5, None, None))
 
 
 # -- locks ------------------------------------------------------------------------------------------------------------------------

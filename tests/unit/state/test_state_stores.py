@@ -16,7 +16,7 @@ from coterie.state.stores.commands import MAX_CONTENT, AddPart, DeleteStored, Ex
 from tests.support.cores.state_cores import Driven
 from tests.support.cores.stores import KILO, ask, parts, present, values
 
-ONLY_MARKS = [(b"A", len(BEGIN_FORMAT))]  # The leader has begun the formats from 10 on.
+ONLY_MARKS = [(b"A", len(BEGIN_FORMAT)), (b"jb", 1)]  # The leader has begun the formats from 10 on, and the store keeps its budget.
 
 BUDGET = 10_000
 

@@ -17,13 +17,24 @@ from hypothesis import strategies as st
 from coterie.actors.buffer import contract
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.buffer.memory_buffer import MemoryBuffer
+from coterie.actors.buffer.messages import SettingsKnown
 from coterie.actors.buffer.snapshots import check, dump, restore
 from coterie.actors.disk.lmdb_format import Identity
 from coterie.actors.errors import InvalidRequest, NotLeader, StorageError
 from coterie.actors.messages import DeleteTopics, Publish, ReplicationGap, Retention, SetRetention
+from coterie.actors.replication.messages import StoreSettings
 from coterie.proto.errors import WireError
 from coterie.proto.record_batch import UnknownFormat, decode_timed, encode_batch, kind_of
-from coterie.proto.topic_command import Rule, TopicCommand, decode_rules, decode_topics, encode_rules, encode_topics
+from coterie.proto.topic_command import (
+    Rule,
+    StoredSettings,
+    TopicCommand,
+    decode_rules,
+    decode_settings,
+    decode_topics,
+    encode_rules,
+    encode_topics,
+)
 from tests.support.cores.replication import cluster
 from tests.support.waiting import eventually
 
@@ -191,6 +202,27 @@ def test_retention_rules_survive_a_restart_and_are_in_snapshots():
         assert decode_rules(stored.load().retention) == [Rule("t", 2, None, 60_000)]
         with cluster("n1", buffers={"n1": stored}, gap=0.0) as (n1, _):
             assert n1.view().topics[0].retention.records == 2
+
+
+def test_stored_settings_survive_their_encodings():
+    settings = StoredSettings(retain_age=0, archive_keep=5, retain_topics=(Rule("t", 2),))
+    assert decode_topics(encode_topics(TopicCommand(settings=settings))).settings == settings
+    document = encode_rules([Rule("u", 3)], settings)
+    assert (decode_rules(document), decode_settings(document)) == ([Rule("u", 3)], settings)
+
+
+def test_a_node_removes_no_record_until_it_knows_the_stored_settings():
+    with quorum("n1", gap=0.0, retain_records=2) as (n1, _):
+        n1.replication.retention.is_known = False
+        for _ in range(10):
+            publish(n1, "t")
+        eventually(lambda: span(n1, "t")[1] == 11)
+        assert span(n1, "t") == (1, 11)
+        n1.publisher.ask(StoreSettings(StoredSettings(retain_records=6)), timeout=WAIT)
+        eventually(lambda: n1.replication.retention.of("t").records == 6)
+        n1.replication.writer.send(SettingsKnown())
+        publish(n1, "t")
+        eventually(lambda: span(n1, "t") == (6, 12))
 
 
 def test_earlier_version_refuses_a_directory_with_retention_rules(tmp_path):

@@ -1,0 +1,147 @@
+"""A store keeps its budget, and a value expires although no node has run."""
+
+import time
+from functools import partial
+
+import msgpack
+import pytest
+
+from coterie.actors.replication.messages import Topology
+from coterie.proto.formats import FORMAT_14
+from coterie.proto.packing import pack
+from coterie.state.commands import NOTHING, Counted, Delete, Done, PutKey
+from coterie.state.messages import GetTasks, StateRead, WatchMap
+from coterie.state.state import SharedState
+from coterie.state.stores import entries
+from coterie.state.stores.commands import DEFAULT, DOUBLED, UNSET, AddPart, DeleteStored, IncrStored, PutStored, TouchStored
+from tests.support.cores.state_cores import Driven, Receiver
+from tests.support.cores.stores import KILO, present, values
+from tests.support.cores.stores import ask as ask_store
+
+KEYS = [f"k{number}" for number in range(10)]
+
+
+@pytest.fixture
+def node():
+    return Driven()
+
+
+def unset(key, content=KILO, **more):
+    """Return the put of a caller without a budget. Formats before 15 would keep two values."""
+    return PutStored("s", key, content, 2000, source=UNSET, **more)
+
+
+def reload(node):
+    node.core.restore(node.core.progress.applied, SharedState.restored(node.state.snapshot()), node.core.sessions)
+
+
+# -- budgets ------------------------------------------------------------------------------------------------------------------------
+
+
+def test_a_store_without_a_budget_warns_and_then_refuses_only_new_work(node, monkeypatch):
+    monkeypatch.setattr(entries, "UNBUDGETED_BYTES", 10_000)
+    for key in KEYS[:6]:
+        assert node.ask(GetTasks()).get().warnings == ()
+        node.do(unset(key))
+    assert "'s' has 6,000 bytes, and refuses values beyond 10,000" in node.ask(GetTasks()).get().warnings[0]
+    node.do(AddPart("s", "g", "p", b"", 2000, source=UNSET))
+    for key in KEYS[6:]:
+        node.do(unset(key))
+    assert "'s' has 10,000 bytes" in node.do(unset("kx")).text
+    assert "'s' has 10,000 bytes" in node.do(IncrStored("s", "count", 2000, UNSET)).text
+    for command in (unset("k0"), unset("g", b""), unset("ky", accepted=True)):
+        assert isinstance(node.do(command), Done)
+    assert present(node, *KEYS, "kx", "ky") == [*KEYS, "ky"]
+
+
+@pytest.mark.parametrize("source", [UNSET, DEFAULT])
+def test_only_an_explicit_budget_changes_that_of_a_store_even_if_it_was_empty(node, source):
+    node.do(PutStored("s", "first", KILO, 4000))
+    node.do(DeleteStored("s", "first"))
+    reload(node)
+    for key in KEYS:
+        node.do(PutStored("s", key, KILO, 2000, source=source))
+    assert present(node, *KEYS) == KEYS[6:]
+    node.do(PutStored("s", "kx", KILO, 1000))
+    assert present(node, *KEYS, "kx") == ["kx"]
+
+
+def test_a_default_budget_applies_to_a_store_without_one(node):
+    for key in KEYS:
+        node.do(PutStored("s", key, KILO, 2000, source=DEFAULT))
+    assert present(node, *KEYS) == KEYS[8:]
+
+
+def test_a_doubled_budget_counts_from_the_stored_one_and_leaves_it(node):
+    node.do(PutStored("s", "k0", KILO, 4000))
+    assert "budget of 4000" in node.do(AddPart("s", "g", "p", bytes(5000), 1000, source=DEFAULT)).text
+    assert node.do(AddPart("s", "g", "p", bytes(5000), 2000, source=DOUBLED)) == Counted(1)
+    assert node.state.stores["s"].budget == 4000
+
+
+def test_format_14_takes_each_budget_as_explicit():
+    node = Driven(form=FORMAT_14)
+    node.apply(*map(unset, KEYS))
+    assert (node.state.format, present(node, *KEYS)) == (FORMAT_14, KEYS[8:])
+
+
+# -- downtime -----------------------------------------------------------------------------------------------------------------------
+
+
+def after_downtime(node):
+    """Write keys with a ttl of one minute and of one hour, ten minutes before the node restarts."""
+    apply = node.core.apply
+    node.core.apply = partial(apply, time=time.time() - 600)
+    for key, ttl in (("minute", 60.0), ("hour", 3600.0)):
+        node.apply(PutKey("m", key, b"7", ttl=ttl), PutStored("s", key, b"7", 9000, ttl, final=True))
+    node.apply(AddPart("s", "g", "p", b"1", 9000, ttl=60.0))
+    node.core.apply = partial(apply, time=time.time())
+    reload(node)
+
+
+def read(node, op, *fields):
+    return msgpack.unpackb(node.ask(StateRead(op, pack(("m", *fields)))).get(timeout=0))
+
+
+def test_no_read_returns_a_value_that_expired_while_no_node_ran(node):
+    after_downtime(node)
+    assert (read(node, "get", "minute"), read(node, "keys"), present(node, "minute", "hour")) == (None, ["hour"], ["hour"])
+    assert read(node, "items") == [["hour", read(node, "get", "hour")]]
+    receiver = Receiver()
+    node.ask(WatchMap("m", receiver))
+    assert [key for key, *_ in receiver.seen[0].changes] == ["hour"]
+
+
+def test_the_next_leader_removes_it_but_keeps_a_group(node):
+    after_downtime(node)
+    node.ask(Topology(term=1, leader_id="n1", leads=True))
+    node.run(2)
+    assert (list(node.state.maps["m"]), [value.key for value in node.state.stores["s"].values]) == (["hour"], ["hour"])
+    assert node.state.stores.group("s", "g").parts == 1
+
+
+@pytest.mark.parametrize(
+    ("command", "result"),
+    [
+        (Delete("m", "minute"), NOTHING),
+        (DeleteStored("s", "minute"), NOTHING),
+        (TouchStored("s", "minute", 60.0), NOTHING),
+        (IncrStored("s", "minute", 9000), Counted(1)),
+    ],
+)
+def test_a_command_finds_it_absent(node, command, result):
+    after_downtime(node)
+    assert node.do(command) == result
+
+
+def test_its_key_is_free(node):
+    after_downtime(node)
+    node.do(PutKey("m", "minute", b"new", if_revision=0))
+    node.do(PutStored("s", "minute", b"new", 9000))
+    assert (read(node, "get", "minute")[0], values(ask_store(node, {"minute": 0}))) == (b"new", [("minute", b"new")])
+
+
+def test_format_14_counts_only_running_time():
+    node = Driven(form=FORMAT_14)
+    after_downtime(node)
+    assert (node.state.format, read(node, "keys"), present(node, "minute")) == (FORMAT_14, ["hour", "minute"], ["minute"])
