@@ -126,7 +126,7 @@ class NodePorts:
         forward_id, None, NotLeader()
     )
     session_closed: Callable[[Hashable], object] = lambda session: None
-    store_settings: Callable[[StoredSettings], LightFuture] = attrs.field(default=refuse, kw_only=True)
+    store_settings: Callable[[StoredSettings], LightFuture] = attrs.field(default=lambda settings: refused(NotLeader()), kw_only=True)
     acks: Callable[[str, dict[str, int], bool, int, list[HandlerTrouble] | None], object] = lambda *acks: None
     follow: Callable[[str, dict[str, int]], FollowSource] = refuse
     read_from: Callable[[bool, str], LightFuture] = lambda lease, channel: refused(NotLeader())
