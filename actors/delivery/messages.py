@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 import attrs
 
 from coterie.proto.status_warnings import StatusWarning
@@ -16,3 +18,18 @@ class CommandsMoved:
     delivered: int  # This is the index of the last command that this node's handler has applied.
     warnings: tuple[StatusWarning, ...]
     counters: dict[str, int]
+
+
+@attrs.define(frozen=True)
+class FindHandlers:
+    """Ask for this node's handlers of a topic. Returns {name: FoundHandler}."""
+
+    topic: str
+    seq: int
+
+
+class FoundHandler(NamedTuple):
+    """How often a handler has failed on the record `seq` on this node, and its last error."""
+
+    failures: int = 0
+    error: str = ""

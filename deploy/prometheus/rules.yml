@@ -396,7 +396,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} has new dead letters of {{ $labels.topic }}"
-          description: "The handler failed on them too often. They are in the dead-letter topic, with the reason."
+          description: "A handler has rejected them, or has given up on them. They are in the dead-letter topic, with the reason."
           runbook: docs/reference/monitoring.md#coteriedeadletters
 
       - alert: CoterieReplicationGap

@@ -110,7 +110,7 @@ def test_records_wait_while_nats_is_down(setup: Setup) -> None:
     forwarder.wait_line(lambda line: line in ("stored 5", "duplicate 5"), WAIT)
     setup.nats.stop(signal.SIGINT)
     setup.publish(range(6, 11))
-    eventually(lambda: forwarder.text.count("NATS has not acknowledged orders.created 6") >= 2, within=WAIT)
+    eventually(lambda: any(row.seq == 6 and row.attempts >= 2 for row in setup.cluster.status().failing), within=WAIT)
     setup.start_nats()
     forwarder.wait_line(lambda line: line in ("stored 10", "duplicate 10"), WAIT)
     assert setup.in_the_stream() == list(range(1, 11))

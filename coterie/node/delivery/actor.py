@@ -12,7 +12,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from fnmatch import fnmatchcase
-from typing import Any, ClassVar, Final, NamedTuple, Protocol
+from typing import Any, ClassVar, Final, Protocol
 
 import attrs
 
@@ -22,7 +22,7 @@ from coterie.actors.buffer.patterns import PatternIndex, is_literal
 from coterie.actors.delivery.ack_sender import AckSender, SendAcks
 from coterie.actors.delivery.additional import AddHandler, AdditionalConsumer, HandlerCursors, OldRecords, place_of
 from coterie.actors.delivery.consumer import Consumer, DeliveryContext
-from coterie.actors.delivery.messages import CommandsMoved
+from coterie.actors.delivery.messages import CommandsMoved, FindHandlers, FoundHandler
 from coterie.actors.delivery.settings import DeliverySettings
 from coterie.actors.delivery.topic_queue import TopicQueue
 from coterie.actors.errors import NoQuorum, StorageError, describe
@@ -76,21 +76,6 @@ class HandlerPositions(Protocol):
             ends: If the other nodes don't know this node, ask for the ends of the topics instead.
             done: Called in any thread, with the content of a `Recalled`.
         """
-
-
-@attrs.define(frozen=True)
-class FindHandlers:
-    """Ask for this node's handlers of a topic. Returns {name: FoundHandler}."""
-
-    topic: str
-    seq: int
-
-
-class FoundHandler(NamedTuple):
-    """How often a handler has failed on the record `seq` on this node, and its last error."""
-
-    failures: int = 0
-    error: str = ""
 
 
 DeliveryMessage = (

@@ -14,6 +14,7 @@ from coterie.actors.buffer.contract import Gap, ReplicationBuffer
 from coterie.actors.buffer.messages import StoreNow
 from coterie.actors.buffer.reader import Reader, refuse_gap
 from coterie.actors.delivery.dead_letters import letter_for
+from coterie.actors.delivery.messages import FindHandlers, FoundHandler
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.management.field_names import named
 from coterie.actors.management.requests import Document, parse_object
@@ -23,7 +24,6 @@ from coterie.actors.messages.requests import Operate
 from coterie.actors.replication.publish_checks import check_timeout, check_topic
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.procedures import Procedure
-from coterie.node.delivery.actor import FindHandlers, FoundHandler
 from coterie.node.operations.actors_api import text_of
 from coterie.node.operations.audit import log_order
 from coterie.proto.packing import pack

@@ -7,12 +7,14 @@ import json
 import os
 import signal
 import threading
+import time
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 
-from coterie import Cluster, HandlerActor, HandlerFailed, InvalidRequest, NotDelivered, Record, RejectRecord
+from coterie import Cluster, HandlerActor, HandlerFailed, InvalidRequest, NotDelivered, RejectRecord
 from coterie.cli.cluster import topics
 from coterie.testing import FREE_PORT, LocalCluster
 from tests.support.hostile.attacked_cluster import call
@@ -87,6 +89,37 @@ def test_without_strict_or_a_position_the_record_becomes_a_letter(cluster, optio
     cluster.publish_many(name, [1, 2])
     eventually(lambda: 2 in books.booked, "the next record is booked")
     assert eventually(lambda: letters(cluster["n1"], name), "the letter is listed") == [(1, name)]
+
+
+def test_the_pauses_grow(cluster):
+    times = []
+
+    @cluster.on("pauses", each="cluster", name="pauses")
+    def book(number: int) -> None:
+        times.append(time.monotonic())
+        if len(times) < 6:
+            raise ConnectionError("the database is down")
+
+    cluster.publish("pauses", 1, acks="all")
+    pauses = [later - earlier for earlier, later in pairwise(times)]
+    assert all(pause >= least for pause, least in zip(pauses, (0.02, 0.04, 0.08, 0.16, 0.32), strict=True))
+
+
+def test_a_failing_record_stays_first_after_a_takeover(cluster):
+    books = Books(1)
+    cluster.on("moves", each="cluster", name="moves")(books.book)
+    cluster.publish_many("moves", [1, 2])
+    eventually(lambda: books.tried.count(1) > ATTEMPTS, "the record fails")
+    positions = cluster.map("coterie.on/moves", int)
+    token = positions.get("token")
+    assert post(cluster["n1"], "/break-lock", lock="coterie.on/moves")["broken"]
+    eventually(lambda: positions.get("token") != token, "another process takes over")
+    before = len(books.tried)
+    eventually(lambda: len(books.tried) > before + ATTEMPTS, "the next process fails too")
+    assert set(books.tried) == {1}
+    assert post(cluster["n2"], "/skip-record", topic="moves", seq=1, name="moves")["accepted"]
+    cluster.publish("moves", 3, acks="all")
+    assert books.booked == [2, 3]
 
 
 def test_strict_must_be_true_or_false(cluster):
@@ -210,7 +243,7 @@ def work(config, directory, each, strict):
     calls, cluster = os.open(Path(directory, "calls"), os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600), Cluster(**config)
 
     @cluster.on("images.*", each=each, name="resize", strict=strict, start="oldest")
-    def resize(number: int, record: Record) -> None:
+    def resize(number: int) -> None:
         if number == 13:
             os.kill(os.getpid(), signal.SIGKILL)
         os.write(calls, b"%d\n" % number)
