@@ -52,6 +52,7 @@ class Cursor:
         has_branches: Whether an earlier attempt had two waits at once.
         is_paced: Whether this attempt lets the stored waits last as long as they did. A quick replay shifts the method's timers against its
             sleeps, so even unchanged code can leave its path. After a departure, paced and quick attempts therefore take turns.
+        has_starved: Whether the delay of an adopted step may have used up the timeout of another wait.
         departure: How this attempt has left the path, once it has.
     """
 
@@ -83,7 +84,8 @@ class Cursor:
         self._pending = {place for wait, place in self._beginnings.items() if wait not in self._waived}
         self._owed = len(self._pending)
         self._owed_old = {place for place in self._pending if place < self.path.derived}  # These are the places of adopted beginnings.
-        self._starved_at: list[PathEvent] = []  # These were owed when a timer first stopped a wait that a doubt had held back.
+        self._delayed_for: list[PathEvent] = []  # The method owed these beginnings when the attempt first delayed an adopted step.
+        self.has_starved = False
         # This heap has the pending places, and some that have passed.
         self._heap = sorted(self._pending)
 
@@ -161,6 +163,11 @@ class Cursor:
         return self._owed > 0
 
     @property
+    def owes_old_waits(self) -> bool:
+        """Whether the method has yet to ask for a wait of an adopted journal."""
+        return bool(self._owed_old)
+
+    @property
     def next(self) -> PathEvent | None:
         """The event that must happen next."""
         while self._heap and self._heap[0] not in self._pending:
@@ -179,7 +186,7 @@ class Cursor:
 
     def doubts(self, wait: bytes) -> bool:
         """Return whether begun work may rely on a timer that had stopped an adopted step."""
-        return bool(self._owed_old) and wait in self._ends and self.path.events[self._ends[wait]].label == PACED
+        return self.owes_old_waits and wait in self._ends and self.path.events[self._ends[wait]].label == PACED
 
     def duration_of(self, wait: bytes) -> float:
         """Return the seconds after which the method may get the stored outcome of a wait."""
@@ -217,15 +224,13 @@ class Cursor:
         """Note that a wait has ended as it did before."""
         self._pending.discard(self._ends[wait])
 
-    def note_starved(self) -> None:
-        """Note that the method has stopped a wait whose end the path lacks."""
-        if not self._starved_at and (event := self.next) is not None and self.doubts(event.wait):
-            self._starved_at = [self.path.events[place] for place in sorted(self._owed_old)]
+    def note_doubt(self) -> None:
+        """Note that the attempt delays the outcome of a step that it `doubts`."""
+        self._delayed_for = self._delayed_for or [self.path.events[place] for place in sorted(self._owed_old)]
 
-    @property
-    def has_starved(self) -> bool:
-        """Whether the delay of an adopted step may have used up another wait's timeout."""
-        return bool(self._starved_at)
+    def note_starved(self, wait: bytes) -> None:
+        """Note that the method has stopped a wait which the replay had held back."""
+        self.has_starved |= bool(self._delayed_for) and wait not in self._ends
 
     def forget_end(self, wait: bytes, timeout: float | None) -> None:
         """Let an unanswered ask count as open, so that it may end at any time."""
@@ -240,7 +245,7 @@ class Cursor:
         events = self.path.events
         places = [place for place in sorted(self._pending) if events[place].kind in BEGINNINGS]
         # An operator who waives the work for which a starved attempt was delayed ends that delay.
-        expected = [events[place] for place in places] or self._starved_at.copy()
+        expected = [events[place] for place in places] or (self._delayed_for.copy() if self.has_starved else [])
         if (instead or not expected) and (event := self.next) is not None and event.kind is EventKind.ENDED:
             beginning = events[self._beginnings[event.wait]]
             expected.insert(0, PathEvent(event.kind, event.wait, event.seconds, beginning.label, beginning.callee))

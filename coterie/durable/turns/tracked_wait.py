@@ -54,6 +54,7 @@ class Tracked:
         self.lasted = 0.0  # The seconds from then until the phase RELEASED, if the method is a coroutine.
         self.was_paced = False  # Whether the wait has entered the phase PACED for its earlier duration.
         self.is_doubted = False  # Whether it has done so because a timer may have stopped it. See `Cursor.doubts`.
+        self.was_held_back = False  # Whether the method has asked for it while it still owed waits of an adopted journal.
         self.has_awaited_timeouts = False  # Whether it has been PACED until asyncio's timeouts have fired again.
         self.digests = b""  # The digests of a step's inputs, unless the journal has them.
         self.failures = 0  # The unexpected errors in all attempts.

@@ -205,6 +205,7 @@ class Waits(OvertakenWaits):
             self._replay(wait)
         elif start.mistake:
             self.fail(InvalidRequest(f"the call begins {describe_wait(start)} {start.mistake}"))
+        wait.was_held_back = self._cursor.owes_old_waits
         self._advance()
 
     def _replay(self, wait: Tracked) -> None:
@@ -394,6 +395,8 @@ class Waits(OvertakenWaits):
             self._move(wait, TrackedPhase.PACED)
             wait.was_paced = True
             wait.is_doubted = self._cursor.doubts(wait.id)
+            if wait.is_doubted:
+                self._cursor.note_doubt()
             wait.start.on_postponed(seconds)  # The timer runs beside the method's own, and the class's `timeout` leaves it out.
         elif self._is_settled(wait):
             assert wait.outcome is not None
@@ -526,8 +529,8 @@ class Waits(OvertakenWaits):
         if wait.phase is TrackedPhase.ENDED:
             return
         has_begun = wait.phase is not TrackedPhase.HELD or wait.error is not None or self._cursor.knows(wait.id)
-        if not self._cursor.has_end(wait.id):
-            self._cursor.note_starved()
+        if wait.was_held_back:
+            self._cursor.note_starved(wait.id)
         # If an earlier attempt got an outcome here, its event stays pending, so the cursor lets nothing further through.
         if wait.phase is TrackedPhase.PARKED:
             self._note_replayed(wait)
