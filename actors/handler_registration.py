@@ -83,6 +83,7 @@ def complete(registration: RegisterHandler) -> RegisterHandler:
     # The proxy for a handler in another process has no attribute `strict`, and that process has set `keeps_order`.
     is_strict = check_strict(registration.strict) and getattr(ref.actor, "strict", False) is not False
     values["keeps_order"] = values["each"] != "process" and (is_strict or registration.keeps_order)
+    values["holds"] = registration.holds or hasattr(ref.actor, "handler_topics")  # A proxy lacks this attribute too.
     return attrs.evolve(registration, function=function[:MAX_FUNCTION] if isinstance(function, str) else None, **values)
 
 

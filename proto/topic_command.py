@@ -59,6 +59,7 @@ class StoredSettings(NamedTuple):
     retain_age: int | None = None
     retain_total_bytes: int | None = None
     archive_keep: int | None = None
+    position_budget: int | None = None
     retain_topics: tuple[Rule, ...] | None = None
 
     def over(self, other: StoredSettings) -> StoredSettings:

@@ -326,6 +326,20 @@ HANDLER_ENDED: Final = Kind(
 HANDLER_BEHIND: Final = Kind(
     "handler_behind", CLUSTER, WARNING, "A member's handler makes no progress in a topic.", "See the log of its process."
 )
+RECORDS_HELD: Final = Kind(
+    "records_held",
+    WORK,
+    WARNING,
+    "A position holds records beyond the retention, and has no process or has used half of its `position_budget`.",
+    "Let its function or actor catch up, or [forget the position](../operate/runbooks.md#a-position-holds-records).",
+)
+POSITION_FULL: Final = Kind(
+    "position_full",
+    WORK,
+    WARNING,
+    "The records that wait for a function or an actor have filled its `position_budget`, so its topics refuse new publishes.",
+    "Let it catch up, or [forget the position](../operate/runbooks.md#a-position-holds-records).",
+)
 COMMANDS_STOPPED: Final = Kind(
     "commands_stopped", CLUSTER, WARNING, "A handler takes no commands.", "Correct the handler, and restart its process."
 )

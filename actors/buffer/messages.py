@@ -138,6 +138,24 @@ class HandlerPresent:
     topics: str = "*"
 
 
+@attrs.define(eq=False)
+class HandlerHolds:
+    """From delivery to the buffer writer: the topics that a handler holds after its end.
+
+    `handler` is "" for the main one. `topics` is a pattern, or None if the handler holds nothing.
+    """
+
+    handler: str
+    topics: str | None
+
+
+@attrs.define(eq=False)
+class ServersAway:
+    """To the buffer writer: whether a server of the quorum is away."""
+
+    is_away: bool
+
+
 class Need(NamedTuple):
     """The records that an actor or a function with `each="cluster"` needs.
 
@@ -146,12 +164,14 @@ class Need(NamedTuple):
         cursors: {topic: next record}, for the topics that have changed.
         anew: `cursors` replaces all earlier ones.
         present: Whether any process in the cluster has it.
+        holds: Whether it needs its records even without a process, and on a full disk.
     """
 
     topics: str
     cursors: dict[str, int]
     anew: bool
     present: bool
+    holds: bool = False
 
 
 @attrs.define(eq=False)

@@ -18,6 +18,7 @@ from typing import IO, Any, ClassVar, Final, cast
 
 import attrs
 
+from coterie.actors.buffer.budgets import DEFAULT_BUDGET
 from coterie.actors.buffer.contract import (
     UNBOUNDED,
     BufferState,
@@ -34,25 +35,27 @@ from coterie.actors.buffer.contract import (
     extended,
     level,
 )
+from coterie.actors.buffer.held import Cursor, HeldRecords
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.buffer.messages import (
     Changes,
     CommandsDone,
     CursorsMoved,
     FindBacklog,
+    HandlerHolds,
     HandlerPresent,
     KeepState,
     MakeSafe,
     NeedsChanged,
     Restore,
     RestoreRoster,
+    ServersAway,
     SettingsKnown,
     Stored,
     StoreNow,
 )
 from coterie.actors.buffer.metrics import BufferMetrics
-from coterie.actors.buffer.needs import ClusterNeeds
-from coterie.actors.buffer.patterns import PatternIndex
+from coterie.actors.buffer.needs import ClusterNeeds, LocalNeeds
 from coterie.actors.buffer.recovery import reached
 from coterie.actors.buffer.snapshot_check import Content
 from coterie.actors.buffer.snapshots import check, restore, restore_arriving, restore_roster
@@ -71,7 +74,7 @@ PASS_TOPICS: Final = 1000  # A retention pass checks this many topics before the
 PASS_PAUSE: Final = 1.0  # The pause between two retention passes lasts at least this many seconds.
 PASS_SHARE: Final = 20  # The pause after a pass is at least this many times as long as the pass.
 FIRST_PASS: Final = 5.0  # The first pass begins this many seconds after the node's start, or as soon as a handler is registered.
-# Unhandled records wait this many seconds for a new handler, after the node's start or the end of its handler.
+# All unhandled records wait this many seconds after the node's start or the end of their handler. Later, only those within its budget do.
 HANDLER_PATIENCE: Final = 60.0
 ROOM_PAUSE: Final = 1.0  # While unhandled records are kept beyond the limits, the free disk space is checked at this interval, in seconds.
 # A transaction costs as much as hundreds of records. Both limits also bound the records that a handler gets again after a crash.
@@ -94,21 +97,12 @@ BufferWriterMessage = (
     | RestoreRoster
     | HandlerPresent
     | SettingsKnown
+    | HandlerHolds
+    | ServersAway
     | FindBacklog
     | NeedsChanged
     | StoreNow
 )
-
-
-@attrs.define(eq=False)
-class _Other:
-    """The records that an additional handler needs: those from its cursors on.
-
-    It needs them until the monotonic time `until`.
-    """
-
-    until: float = 0.0
-    cursors: dict[str, int] = attrs.field(factory=dict)
 
 
 @attrs.define
@@ -132,8 +126,8 @@ class BufferWriter(Actor[BufferWriterMessage]):
 
     Each write removes the records that exceed the limits of the written topics. A pass over all topics removes records that are too old,
     that exceed the limit for all topics together, or that exceed changed limits. Records that the handler has not handled are kept beyond
-    the limits until the disk lacks room. If they are removed then, delivery reports the gap. The same holds for the records that
-    actors and functions with `each="cluster"` need, on whichever node they run.
+    the limits until the disk lacks room. If they are removed then, delivery reports the gap. The records that actors and
+    functions with `each="cluster"` hold stay even then, on whichever node those run. `HeldRecords` applies the budget of each position.
 
     A node outside the quorum gets records from the leader's stream. If it later joins the quorum, the log contains these records too, and
     the actor skips those that are already stored. The actor stores the applied index, the roster and the message ids only once the state
@@ -164,6 +158,7 @@ class BufferWriter(Actor[BufferWriterMessage]):
         streams: Callable[[], bool] = lambda: True,
         retention: RetentionPolicy | None = None,
         lacks_room: Callable[[], bool] = lambda: False,
+        held: HeldRecords | None = None,
         wall: Callable[[], float] = time.time,
         metrics: BufferMetrics | None = None,
         on_crash: Callable[[Crash], None] | None = None,
@@ -177,10 +172,10 @@ class BufferWriter(Actor[BufferWriterMessage]):
         self._pass_size, self._pass_took = UNBOUNDED, 0.0
         self._metrics = metrics or BufferMetrics()
         had_handler = any(topic.cursor > 1 for name, topic in state.topics.items() if name != STATE_TOPIC)
-        # Unhandled records are kept until this monotonic time. It is math.inf while a handler is registered.
-        self._handler_until = time.monotonic() + HANDLER_PATIENCE if had_handler else 0.0
-        self._others: dict[str, _Other] = {}  # This dict holds the additional handlers by name.
-        self._others_by_topic: PatternIndex[_Other] = PatternIndex()
+        self._handlers = LocalNeeds()
+        if had_handler:
+            self._handlers.need("", "*", time.monotonic() + HANDLER_PATIENCE)
+        self._held = held or HeldRecords(node, buffer)
         self._needs = ClusterNeeds()
         self._kept_for_cluster = False  # This is true if a pass may remove something once the cluster's needs change.
         # This maps a topic to a seq. The records below that seq stay only while somebody needs them.
@@ -232,7 +227,7 @@ class BufferWriter(Actor[BufferWriterMessage]):
             self._take(message)
         elif type(message) is CursorsMoved:
             if message.handler:
-                self._others.setdefault(message.handler, _Other()).cursors.update(message.cursors)
+                self._handlers.moved(message.handler, message.cursors)
             else:
                 self._moved.update(message.cursors)
                 self._dirty = True
@@ -241,6 +236,7 @@ class BufferWriter(Actor[BufferWriterMessage]):
         elif type(message) is NeedsChanged:
             for name, need in message.needs.items():
                 self._needs.change(name, need, time.monotonic() + HANDLER_PATIENCE)
+            self._held.changed()
         elif type(message) is KeepState:
             return self._keep_state(message)
         elif type(message) is FindBacklog:
@@ -258,24 +254,26 @@ class BufferWriter(Actor[BufferWriterMessage]):
         return None
 
     def _note(self, message: BufferWriterMessage) -> None:
-        if type(message) is HandlerPresent:
-            self._set_handler(message)
+        if isinstance(message, HandlerPresent | HandlerHolds | ServersAway):
+            self._set_holder(message)
         elif type(message) is SettingsKnown:
             self._retention.is_known = True
             self._pass_after, self._pass_at = None, self._rest_until
         else:
             self.log.warning("unexpected message: a %s", type(message).__name__)
 
-    def _set_handler(self, message: HandlerPresent) -> None:
-        until = math.inf if message.present else time.monotonic() + HANDLER_PATIENCE
-        if message.handler:
-            other = self._others.setdefault(message.handler, _Other())
-            other.until = until
-            self._others_by_topic.set(other, message.topics)
+    def _set_holder(self, message: HandlerPresent | HandlerHolds | ServersAway) -> None:
+        self._held.changed()
+        if isinstance(message, ServersAway):
+            self._held.set_away(message.is_away, time.monotonic())
+        elif isinstance(message, HandlerHolds):
+            self._handlers.hold(message.handler, message.topics)
+            if message.topics is None:
+                self._pass_at = self._rest_until
         else:
-            self._handler_until = until
-        if message.present:
-            self._pass_at = self._rest_until = 0.0
+            self._handlers.need(message.handler, message.topics, math.inf if message.present else time.monotonic() + HANDLER_PATIENCE)
+            if message.present:
+                self._pass_at = self._rest_until = 0.0
 
     def _commands_done(self, message: CommandsDone) -> None:
         self._moved[message.channel] = message.cursor
@@ -310,10 +308,17 @@ class BufferWriter(Actor[BufferWriterMessage]):
                 self._pass_at = now
             else:
                 self._look_at_room = now + ROOM_PAUSE
+        if self._held.survey_at is not None and self._held.survey_at <= now:
+            may_remove = self._held.survey(
+                self._retention.settings.position_budget or DEFAULT_BUDGET, self._holders, self._limits, time.monotonic
+            )
+            if may_remove and self._pass_at is None:
+                self._pass_at = self._rest_until
         if self._pass_at is not None and self._pass_at <= now:
             self._go_on_with_pass(now)
         again = 0.0 if self._dirty else None  # A deletion may need several writes.
-        self.wake_at(min((when for when in (again, self._pass_at, self._look_at_room) if when is not None), default=None))
+        times = (again, self._pass_at, self._look_at_room, self._held.survey_at)
+        self.wake_at(min((when for when in times if when is not None), default=None))
 
     def _trickles(self) -> bool:
         """Return whether a few records have just arrived, and may wait for more."""
@@ -569,8 +574,11 @@ class BufferWriter(Actor[BufferWriterMessage]):
             hold = self._holds[name]
             return topic.next_seq if hold is None else hold
         cursor = self._needed(name, topic)
-        if cursor >= topic.next_seq or self._short:
+        if cursor >= topic.next_seq:
             return topic.next_seq
+        self._held.note(name)
+        if self._short:
+            return min(self._needs.first_held(name), topic.next_seq)
         if self._look_at_room is None:
             self._look_at_room = time.monotonic() + ROOM_PAUSE
         return cursor
@@ -600,17 +608,25 @@ class BufferWriter(Actor[BufferWriterMessage]):
         return cursor < topic.next_seq - kept.records or too_large or too_old
 
     def _needed(self, name: str, topic: TopicState) -> int:
-        """Like `_unhandled`, but also for the actors and functions of other nodes."""
+        """Like `_unhandled`, but also for positions that are elsewhere or have ended."""
         first = self._needs.first(name, time.monotonic())
         self._kept_for_cluster |= first < topic.next_seq
-        return min(first, self._unhandled(name, topic))
+        ended = [each for each in self._handlers.holders(name, self._cursor(name, topic)) if not each[0].is_running]
+        return min(first, self._unhandled(name, topic), self._held.first(name, ended))
+
+    def _holders(self, name: str, topic: TopicState) -> list[Cursor]:
+        return self._needs.holders(name) + self._handlers.holders(name, self._cursor(name, topic))
+
+    def _limits(self, name: str, topic: TopicState) -> Trim:
+        """Return what retention would remove from a topic if no position held it."""
+        kept = self._retention.of(name)
+        size = min(kept.size, self._pass_size) if 0 < self._retention.total < self._buffer.size else kept.size
+        # Later records don't count, because a node whose shared state lags must not take a healthy position for a full one.
+        return Trim(name, topic.next_seq - kept.records, self._needs.first_unconsidered(name), size, self._oldest(name, topic))
 
     def _unhandled(self, name: str, topic: TopicState) -> int:
         """Return the first record that a local handler needs, or else the next one."""
-        now = time.monotonic()
-        needed = [self._cursor(name, topic)] if now < self._handler_until else []
-        needed += [other.cursors.get(name, 1) for other in self._others_by_topic.matching(name) if now < other.until]
-        return min(needed, default=topic.next_seq)
+        return min(self._handlers.first(name, self._cursor(name, topic), time.monotonic()), topic.next_seq)
 
     def _cursor(self, name: str, topic: TopicState) -> int:
         return self._moved.get(name) or topic.cursor or topic.first_seq

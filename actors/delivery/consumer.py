@@ -308,7 +308,7 @@ class Consumer:
             self._give_up_at = self._handler_since + self._settings.retry
 
     def _expire(self) -> None:
-        """Stop warning of a handler whose records the buffer no longer keeps for it.
+        """Stop warning of a handler that has ended. From now on, its budget applies.
 
         Its positions stay, so it continues with the retained records if it returns.
         """
@@ -317,7 +317,7 @@ class Consumer:
         for name in self._acks.acked.keys() | self.topics.keys():
             self._metrics.position(name, None)
         self.log.warning(
-            "the handler %r has not returned for %g s; the node no longer keeps records for it beyond the retention",
+            "the handler %r has not returned for %g s; its records wait within position_budget, until you forget its position",
             self.name,
             HANDLER_PATIENCE,
         )
@@ -627,7 +627,7 @@ class Consumer:
         if not self.handler_died or all(topic.cursor > topic.last for topic in self.topics.values()):
             return ""
         if self.name:
-            remedy = f"register it again; if you have removed it, the node forgets it after {HANDLER_PATIENCE:g} s"
+            remedy = "register it again; if you have removed it, forget its position with `coterie topics forget`"
             text = f"the handler {self.name!r} has ended on {self.node}, and its records wait; {remedy}"
         else:
             text = f"the handler actor is dead on {self.node}; records are kept until a new handler is registered"

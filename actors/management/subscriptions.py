@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 import attrs
 
 from coterie.actors.buffer.contract import BufferState, Gap, ReplicationBuffer
+from coterie.actors.buffer.held import INTERNAL
 from coterie.actors.buffer.messages import Stored
 from coterie.actors.buffer.reader import READ_BYTES, Reader, StoredRecord
 from coterie.actors.errors import AlreadyMember, CoterieError, InvalidRequest, NotLeader, Overloaded, Unreachable
@@ -35,7 +36,6 @@ STALLED: Final = 30  # A stream ends after this many redeliveries without an ack
 SHOWN: Final = 60.0  # The metrics still show a subscriber for this many seconds after its stream has ended.
 MAX_KNOWN: Final = 1024  # The node remembers this many subscribers. Beyond that, it forgets the one that disconnected first.
 MAX_TOPICS: Final = 4096  # The node remembers this many topics for each subscriber.
-INTERNAL: Final = "coterie."  # The names of coterie's own topics begin with this prefix.
 
 
 class SentRecord(NamedTuple):

@@ -80,6 +80,7 @@ class Publish(Request["Published"]):
         timeout: Seconds to wait for the answer. None: `Config.request_timeout`.
         class_name: The class of the value that `data` encodes, which coterie sets.
         told: The id of a handler's `tell`, which coterie sets.
+        accepted: Whether a `tell` or stored work sends it, which coterie sets. A full position doesn't refuse it then.
 
     Raises:
         NoQuorum, Overloaded: The record was not published.
@@ -96,6 +97,7 @@ class Publish(Request["Published"]):
     timeout: float | None = None
     class_name: str = attrs.field(default="", eq=False, repr=False)
     told: str = attrs.field(default="", eq=False, repr=False)
+    accepted: bool = attrs.field(default=False, kw_only=True, eq=False, repr=False)
 
     def __init__(
         self,
@@ -107,12 +109,15 @@ class Publish(Request["Published"]):
         timeout: Duration | None = None,
         class_name: str = "",
         told: str = "",
+        *,
+        accepted: bool = False,
     ) -> None:
         # Converters of attrs would cost five calls for each record.
         self.topic = topic if topic.__class__ is str else plain(topic)
         self.data = data
         self.class_name = class_name
         self.told = told
+        self.accepted = accepted
         self.acks = acks if acks.__class__ is str else plain(acks)
         self.message_id = None if message_id is None else as_id(message_id)
         self.headers = None if headers is None else as_headers(headers)
@@ -178,7 +183,7 @@ class PublishMany(Request["PublishedMany"]):
     Attributes:
         data: 1 to 65,536 records of up to `Config.max_payload` bytes each. All records together may have 1 MiB, or `max_payload` bytes
             if that is more. Each is a value as for `Publish`.
-        topic, acks, timeout, told: See `Publish`.
+        topic, acks, timeout, told, accepted: See `Publish`.
         class_names: The class of each record, or one for all, which coterie sets.
         trace: Trace headers, which the node sets.
 
@@ -194,6 +199,7 @@ class PublishMany(Request["PublishedMany"]):
     trace: dict[str, str] | None = None
     class_names: Sequence[str] = attrs.field(default=(), kw_only=True, eq=False, repr=False)
     told: str = attrs.field(default="", kw_only=True, eq=False, repr=False)
+    accepted: bool = attrs.field(default=False, kw_only=True, eq=False, repr=False)
 
 
 @attrs.define(frozen=True)
@@ -390,6 +396,8 @@ class RegisterHandler(Request[bool]):
     since: float | None = attrs.field(default=None, kw_only=True)
     # The library sets this for a topic function, to distinguish it from another function with the same name.
     function: str | None = attrs.field(default=None, kw_only=True)
+    # The library sets this, so that the position holds its records after the process has ended. A process of 0.11.0 doesn't.
+    holds: bool = attrs.field(default=False, kw_only=True, eq=False, repr=False)
     # The library sets this if `strict` applies to the handler's records. A process of 0.11.0 doesn't send it, and so keeps its own rule.
     keeps_order: bool = attrs.field(default=False, kw_only=True)
 

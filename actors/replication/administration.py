@@ -8,6 +8,7 @@ from heapq import nsmallest
 from typing import Any, NamedTuple
 
 from coterie.actors.buffer.contract import ReplicationBuffer, RetentionPolicy, as_rule
+from coterie.actors.buffer.held import Verdict
 from coterie.actors.errors import CoterieError, InvalidRequest, VersionMismatch
 from coterie.actors.messages import DeleteTopics, Retention, RosterMember, SetRetention, TopicStatus
 from coterie.actors.raft.messages import Propose
@@ -136,9 +137,10 @@ class Report:
     """Builds the publishing status from publisher, subscribers, delivery and buffer."""
 
     def __init__(
-        self, machine: StateMachine, buffer: ReplicationBuffer, retention: RetentionPolicy, delivery: Ref[GetDeliveryView]
+        self, machine: StateMachine, buffer: ReplicationBuffer, retention: RetentionPolicy, delivery: Ref[GetDeliveryView], verdict: Verdict
     ) -> None:
         self._machine, self._buffer, self._retention, self._delivery = machine, buffer, retention, delivery
+        self._verdict = verdict
 
     def answer(self, reply: LightFuture, most: int | None, part: PublisherPart) -> None:
         """Resolve `reply` with a ReplicationView of at most `most` topics."""
@@ -175,7 +177,7 @@ class Report:
                 applied,
                 part.waiting,
                 {name: part.counters.get(name, 0) + found.counters.get(name, 0) for name in {**part.counters, **found.counters}},
-                (*_stalled(members), *found.warnings),
+                (*_stalled(members), *found.warnings, *self._verdict.warnings),
                 roster,
                 found.failing,
                 found.dead_letters,

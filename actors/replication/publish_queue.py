@@ -14,6 +14,7 @@ from typing import Any, Final
 
 import attrs
 
+from coterie.actors.buffer.held import Verdict
 from coterie.actors.errors import (
     InvalidRequest,
     Overloaded,
@@ -118,6 +119,8 @@ class PublishQueue:
             block itself: its topic waits until the dead letter is committed, while the publishes of that topic fill the queue.
         check_members: Raises Overloaded if too many publishes with acks="all" wait for members.
         check_ids: Raises Overloaded if too many message ids are remembered. The argument is the number of ids allowed beyond the limit.
+        verdict: Names the topics that refuse new publishes, because a position is full.
+        may_repeat: Returns whether a topic may have a record with this message id already.
 
     Attributes:
         active: The topics with waiting publishes. The first topic is served next.
@@ -131,10 +134,14 @@ class PublishQueue:
         dead_letters: str = "",
         check_members: Callable[[], object] = lambda: None,
         check_ids: Callable[[int], object] = lambda spare: None,
+        verdict: Verdict | None = None,
+        may_repeat: Callable[[str, str], bool] = lambda topic, message_id: False,
     ) -> None:
         self._limits, self._statistics, self._dead_letters = limits, statistics, dead_letters
         self._check_members, self._check_ids = check_members, check_ids
         self._max_payload, self._most_records, self._most_bytes = limits.max_payload, limits.waiting_records, limits.waiting_bytes
+        self._verdict = verdict or Verdict()
+        self._may_repeat = may_repeat
         self.active: dict[str, Backlog] = {}
         self._filling: list[Backlog] = []
         self._numbers = counter()
@@ -155,6 +162,8 @@ class PublishQueue:
             record, size = enriched(message, record)
         if size > self._max_payload:
             raise too_large(topic, size, self._max_payload)
+        if self._verdict.refused:
+            self._check_positions(message, message.message_id)
         if name := message.class_name:
             record = _with_headers(record, _class_header(name))
             size += len(CLASS_HEADER) + len(name)
@@ -192,6 +201,7 @@ class PublishQueue:
             check_topic(topic)
         size = sum(map(len, data))
         full = self.records + len(data) > self._most_records or self.bytes + size > self._most_bytes
+        full = full or (topic in self._verdict.refused and not message.accepted)
         if full or max(map(len, data)) > self._max_payload:
             return False
         chunk = RunChunk(topic, *self._terms(None, "quorum"), self._statistics)
@@ -230,6 +240,7 @@ class PublishQueue:
         """Queue the records of one call, which stay in one batch. Raises like `add`."""
         topic = check_topic(message.topic)
         records, size = check_records(topic, message.data, self._max_payload, max(self._limits.entry_bytes, self._max_payload))
+        self._check_positions(message, None)
         chunk = ManyChunk(topic, *self._terms(message.timeout, message.acks), self._statistics)
         records, size = self._with_classes(records, size, message.class_names)
         if message.told:
@@ -409,6 +420,14 @@ class PublishQueue:
         if level == "all":
             self._check_members()
         return deadline, level
+
+    def _check_positions(self, message: Publish | PublishMany, message_id: str | None) -> None:
+        """Raise Overloaded for new work on a topic that a full position refuses."""
+        reason = self._verdict.refused.get(message.topic)
+        if reason is None or message.accepted or message.told:
+            return
+        if message_id is None or not self._may_repeat(message.topic, message_id):
+            raise Overloaded(f"nothing was published on {message.topic!r}: {reason}", reason="position_full")
 
     def _check_room(self, topic: str, records: int, size: int, told: bool = False) -> None:
         if topic == STATE_TOPIC:

@@ -17,16 +17,19 @@ class PublishRun:
     The sender's future is a `RunReply`, in which `numbers` identify the publishes.
     """
 
-    __slots__ = ("class_names", "data", "numbers", "topic")
+    __slots__ = ("accepted", "class_names", "data", "numbers", "topic")
 
-    def __init__(self, topic: str, numbers: Sequence[int], data: Sequence[bytes], class_names: Sequence[str] = ()) -> None:
+    def __init__(
+        self, topic: str, numbers: Sequence[int], data: Sequence[bytes], class_names: Sequence[str] = (), accepted: bool = False
+    ) -> None:
         self.topic, self.numbers, self.data = topic, numbers, data
         self.class_names = class_names
+        self.accepted = accepted
 
     def each(self) -> Iterator[tuple[int, Publish]]:
         """Yield the single publishes with their numbers."""
         for number, data, name in zip(self.numbers, self.data, self.class_names or [""] * len(self.data), strict=True):
-            yield number, Publish(self.topic, data, class_name=name)
+            yield number, Publish(self.topic, data, class_name=name, accepted=self.accepted)
 
 
 class RunReply(LightFuture):

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, ClassVar, Final, get_args
 
+from coterie.actors.buffer.held import Verdict
 from coterie.actors.buffer.messages import Stored
 from coterie.actors.buffer.snapshots import StateTransfer
 from coterie.actors.errors import CoterieError, Indeterminate, NoQuorum, NotLeader
@@ -103,6 +104,7 @@ class Publisher(Actor[PublisherMessage]):
         machine: The state machine, as of the log entry after which Raft continues.
         known: The next sequence number of each topic in the buffer.
         dead_letters: The name of the dead-letter topic.
+        verdict: See `PublishQueue`.
     """
 
     concern: ClassVar[str] = "publisher"
@@ -118,6 +120,7 @@ class Publisher(Actor[PublisherMessage]):
         known: dict[str, int] | None = None,
         limits: Limits | None = None,
         dead_letters: str = "",
+        verdict: Verdict | None = None,
         metrics: ReplicationMetrics | None = None,
         on_crash: Callable[[Crash], None] | None = None,
     ) -> None:
@@ -131,7 +134,9 @@ class Publisher(Actor[PublisherMessage]):
         # These components carry publishes from the callers to the log.
         self._statistics = PublishStatistics(self._metrics, self.log)
         self._all_acks = AllAcks(node, self._limits.waiting_records)
-        self._queue = PublishQueue(self._limits, self._statistics, dead_letters, self._all_acks.check_room, machine.check_id_room)
+        self._queue = PublishQueue(
+            self._limits, self._statistics, dead_letters, self._all_acks.check_room, machine.check_id_room, verdict, self._may_repeat
+        )
         self._window = Window(self._limits.window, machine.last_seq)
         self._proposer = Proposer(node, neighbours.raft, self._queue, self._window, machine, self._limits, neighbours.skip)
         self._forwarding = Forwarding(node, self._queue, self._limits, neighbours.leaders, self.ref.run, self._all_acks)
@@ -194,6 +199,10 @@ class Publisher(Actor[PublisherMessage]):
             return handler(message)
         self.log.warning("unexpected message: a %s", type(message).__name__)
         return None
+
+    def _may_repeat(self, topic: str, message_id: str) -> bool:
+        # A member outside the quorum applies no log, so it knows no ids.
+        return not self._topology.in_quorum or self._machine.remembers(topic, message_id)
 
     def _later(self, receive: Callable[[Any, LightFuture], object], message: object) -> object:
         """Pass a request to a part that resolves the caller's future itself."""

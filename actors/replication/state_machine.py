@@ -144,6 +144,11 @@ class StateMachine:
         """See `MessageIds.check_room`."""
         self.ids.check_room(spare)
 
+    def remembers(self, topic: str, message_id: str) -> bool:
+        """Return whether a record with this id would be dropped as a repeat."""
+        key = dedupe_key(topic, message_id)
+        return key in self._recent_ids or self.ids.find(digest_of(key)) is not None
+
     def last_seq(self, topic: str) -> int:
         """The last sequence number of `topic`, 0 if it has no records."""
         return self.next_seqs.get(topic, 1) - 1

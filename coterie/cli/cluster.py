@@ -474,6 +474,20 @@ def delete_topics(target: Target, topics: Sequence[str], output: str | None) -> 
     _show_change("delete-topics", " ".join(topics), _change(target, "delete-topics", {"topics": list(topics)}), output)
 
 
+@topics.command("forget", epilog=examples("topics forget", "billing", "audit --addr 10.0.0.2:17946"))
+@click.argument("name")
+@target_options("15s")
+@OUTPUT
+def forget_position(target: Target, name: str, output: str | None) -> None:
+    """Stop holding records for a function, actor or handler that you have removed.
+
+    NAME is its name, or '' for the main handler. The records beyond the retention are deleted, and its topics take publishes again.
+    A position with each="node" is forgotten only on the node at --addr. If the code returns, it continues with the retained records.
+    """
+    answer = target.post("forget-position", {"name": name})
+    _show_change("forget", name, answer, output, lambda: f"{name or 'the main handler'} holds no records now")
+
+
 @topics.command(
     "retain",
     epilog=examples("topics retain", "'*' --bytes 50MB", "'logs.*' --records 1000 --age 24h", "'logs.*' --reset"),

@@ -46,7 +46,8 @@ def encode_publish(message: Publish, functions: Functions) -> Publish:
     """Return a copy with bytes as its data. Raises InvalidRequest."""
     data, name = encode_value(message.data, message.topic, functions)
     headers = message.headers if message.message_id is None else with_digest(message.headers, message.data, data)
-    return Publish(message.topic, data, message.acks, message.message_id, headers, message.timeout, name or message.class_name)
+    name = name or message.class_name
+    return Publish(message.topic, data, message.acks, message.message_id, headers, message.timeout, name, accepted=message.accepted)
 
 
 def encode_many(message: PublishMany, functions: Functions) -> PublishMany:

@@ -27,6 +27,7 @@ from coterie.actors.messages import Publish, PublishMany, RegisterHandler, Reque
 from coterie.actors.runtime import LightFuture, Ref, gather, run_in_thread
 from coterie.actors.runtime.futures import refused
 from coterie.actors.runtime.outage import Outage
+from coterie.actors.sender import current_sender
 from coterie.durable.caller.naming import Naming
 from coterie.sdk import INTERNAL_PACKAGES
 from coterie.sdk.actor_call import CURRENT_CALL, refuse_bypass
@@ -35,6 +36,7 @@ from coterie.sdk.link.start import open_link
 from coterie.service.functions import Functions
 from coterie.service.records import encode_many, encode_publish, numbers_of_record, numbers_of_records
 from coterie.service.registration import REGISTER_PATIENCE, is_actor_class
+from coterie.state import work_origin
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 from coterie.transport.logs import Log
 
@@ -240,6 +242,8 @@ class SupervisorRef(Naming, pykka.ActorRef[S]):
             _refuse_publish(message)
         if self._registering:
             self._keep_order(message, timeout)
+        if message.__class__ in (Publish, PublishMany) and _runs_accepted_work():
+            message.accepted = True
         if message.__class__ is Publish and message.data.__class__ is bytes and message.message_id is None:
             return self.link.ask(message, block=block, timeout=timeout)
         if not _is_for_node(message):
@@ -272,6 +276,8 @@ class SupervisorRef(Naming, pykka.ActorRef[S]):
             _refuse_publish(message)
         if self._registering:
             self._keep_order(message)
+        if message.__class__ in (Publish, PublishMany):
+            message.accepted = True  # Its sender would not learn of a refusal.
         if (collector := told.current.get()) is not None and message.__class__ in (Publish, PublishMany):
             self._tell_for_handler(message, collector)
         elif message.__class__ is Publish and message.data.__class__ is bytes and message.message_id is None:
@@ -451,6 +457,11 @@ class SupervisorRef(Naming, pykka.ActorRef[S]):
 
 
 _INTERNAL_MODULES: Final = tuple(f"coterie.{name}." for name in INTERNAL_PACKAGES)
+
+
+def _runs_accepted_work() -> bool:
+    """Return whether the caller is the code of a stored message, task or record."""
+    return told.current.get() is not None or work_origin.of_caller() != work_origin.NEW or bool(current_sender())
 
 
 def _refuse_publish(message: object) -> None:

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from coterie.actors.buffer.messages import Need
 from coterie.state.durable.table import DELETED
 from coterie.state.maps import KeyChanged
-from coterie.state.positions import BEGUN, NEXT, PREFIX, TOKEN, TOPICS, number
+from coterie.state.positions import BEGUN, HOLDS, NEXT, PREFIX, TOKEN, TOPICS, number
 from coterie.state.state import Change, SharedState
 
 
@@ -50,8 +50,9 @@ class NeedReports:
             anew = replaced or name not in self._reported
             if anew or name in changed or self._reported[name] != (topics, present):
                 self._reported[name] = topics, present
-                needs[name] = Need(topics, _cursors(state, name, state.maps[name] if anew else changed.get(name, ())), anew, present)
-        return needs
+                cursors = _cursors(state, name, state.maps[name] if anew else changed.get(name, ()))
+                needs[name] = Need(topics, cursors, anew, present, HOLDS in state.maps[name])
+        return {name.removeprefix(PREFIX): need for name, need in needs.items()}
 
     def _topics(self, state: SharedState, name: str) -> str | None:
         """Return the pattern, "" if it is unknown, or None if no records are needed."""

@@ -24,6 +24,8 @@ BEGUN: Final = "begun"  # present once the first positions are complete
 TOKEN: Final = "token"
 TOPICS: Final = "topics:"  # before the pattern, so that nodes without the function know which records to keep
 STUCK: Final = "stuck:"  # Before a topic, this key names its latest record that has failed so often that publishers don't wait for it.
+# This key is present while the position holds its records without a process. Positions of 0.11.0 and forgotten ones lack it.
+HOLDS: Final = "holds"
 MAX_MOVED: Final = 2000  # topics in one command
 
 

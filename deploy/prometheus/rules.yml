@@ -332,7 +332,7 @@ groups:
           description: "A message has waited that long for the application's handler. The node keeps its records."
           runbook: docs/reference/monitoring.md#coteriehandlerstalled
 
-      # The node forgets a named handler after a minute. The second part keeps the alert for somebody to see.
+      # The warning about a named handler ends after a minute. The second part keeps the alert for somebody to see.
       - alert: CoterieHandlerEnded
         expr: >-
           group by (job, instance) (coterie_problem{kind="handler_ended"} == 1

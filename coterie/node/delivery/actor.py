@@ -17,7 +17,7 @@ from typing import Any, ClassVar, Final, Protocol
 import attrs
 
 from coterie.actors.buffer.contract import BufferState, ReplicationBuffer
-from coterie.actors.buffer.messages import CursorsMoved, HandlerPresent, NewBatch, Stored
+from coterie.actors.buffer.messages import CursorsMoved, HandlerHolds, HandlerPresent, NewBatch, Stored
 from coterie.actors.buffer.patterns import PatternIndex, is_literal
 from coterie.actors.delivery.ack_sender import AckSender, SendAcks
 from coterie.actors.delivery.additional import AddHandler, AdditionalConsumer, HandlerCursors, OldRecords, place_of
@@ -25,7 +25,7 @@ from coterie.actors.delivery.consumer import Consumer, DeliveryContext
 from coterie.actors.delivery.messages import CommandsMoved, FindHandlers, FoundHandler
 from coterie.actors.delivery.settings import DeliverySettings
 from coterie.actors.delivery.topic_queue import TopicQueue
-from coterie.actors.errors import NoQuorum, StorageError, describe
+from coterie.actors.errors import InvalidRequest, NoQuorum, StorageError, describe
 from coterie.actors.handler_messages import ALL_TOPICS, SetHandler
 from coterie.actors.messages import Publish
 from coterie.actors.replication.messages import (
@@ -44,6 +44,7 @@ from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref
 from coterie.node.delivery.cluster_wide import ClusterConsumer, ClusterLinks, PositionsChanged
 from coterie.node.delivery.feed import Feed
+from coterie.node.delivery.holders import HOLDERS, ForgetHandler, Holders
 from coterie.node.delivery.orders import Orders, OrdersChanged
 from coterie.proto import warning_kinds
 from coterie.proto.command import CHANNELS
@@ -95,6 +96,7 @@ DeliveryMessage = (
     | FindHandlers
     | FetchMessages
     | GetDeliveryRules
+    | ForgetHandler
 )
 
 
@@ -117,7 +119,7 @@ class Delivery(Actor[DeliveryMessage]):
         node: str,
         buffer: ReplicationBuffer,
         state: BufferState,
-        writer: Ref[CursorsMoved | HandlerPresent],
+        writer: Ref[CursorsMoved | HandlerPresent | HandlerHolds],
         to_subscriber: Callable[[AcksArrived], object],
         send_acks: SendAcks,
         leader_asks: Callable[[], bool],
@@ -158,6 +160,7 @@ class Delivery(Actor[DeliveryMessage]):
         self._orders = Orders(self._context, links.state, lambda: (self._main, *self._others.values()))
         # These are the stored positions of the handlers that are not registered yet. The buffer keeps their records meanwhile.
         self._unregistered = cursors.everything()
+        self._holders = Holders(cursors, self._unregistered.pop(HOLDERS, {}), writer)
         for name, known in self._unregistered.items():
             writer.send(CursorsMoved(known, name))
             writer.send(HandlerPresent(False, name))
@@ -192,7 +195,7 @@ class Delivery(Actor[DeliveryMessage]):
         elif isinstance(message, SetHandler):
             self._orders.follow()
             self._main.keeps_order = message.keeps_order
-            self._main.set_handler(message.ref)
+            self._set_main(message)
         elif isinstance(message, AddHandler):
             self._orders.follow()
             self._add_handler(message)
@@ -208,12 +211,14 @@ class Delivery(Actor[DeliveryMessage]):
             return self._answer(message)
         return None
 
-    def _answer(self, message: GetDeliveryView | GetDeliveryRules | FetchMessages | FindHandlers | OrdersChanged) -> object:
+    def _answer(self, message: GetDeliveryView | GetDeliveryRules | FetchMessages | FindHandlers | OrdersChanged | ForgetHandler) -> object:
         if isinstance(message, OrdersChanged):
             self._orders.changed(message.changes)
             return None
         if isinstance(message, FindHandlers):
             return self._find_handlers(message)
+        if isinstance(message, ForgetHandler):
+            return self._forget(message.name)
         if isinstance(message, GetDeliveryView):
             return self._view(message.topics)
         if isinstance(message, GetDeliveryRules):
@@ -246,6 +251,8 @@ class Delivery(Actor[DeliveryMessage]):
             if consumer.unreported and consumer is not self._main:
                 self._unstored[consumer] = None
                 self._store_at = self._store_at or time.monotonic() + REPORT_INTERVAL
+        if self._holders.unstored:
+            self._store_at = self._store_at or time.monotonic() + REPORT_INTERVAL
         self._acks.flush()
         first = 0.0 if context.due else self._timers[0][0] if self._timers else None
         times = (first, *self._acks.next_times(), self._recall_at, self._report_at, self._store_at)
@@ -306,6 +313,26 @@ class Delivery(Actor[DeliveryMessage]):
             for consumer in (self._main, *self._others.values()):
                 consumer.lacks_entries(message.unknown)
 
+    # -- handlers that hold their records -------------------------------------------------------------------------------------
+
+    def _set_main(self, message: SetHandler) -> None:
+        self._main.set_handler(message.ref)
+        if message.ref is not None:
+            self._holders.set("", ALL_TOPICS)
+
+    def _forget(self, name: str) -> bool:
+        if name not in self._holders:
+            return False
+        consumer = self._others.get((name, "node")) if name else self._main
+        if consumer is not None and consumer.handler is not None:
+            if consumer.handler.is_alive():
+                raise InvalidRequest(
+                    f"a process on {self.node!r} has {name or 'the main handler'!r}; stop it, and then forget the position"
+                )
+            consumer.set_handler(None, died=True)
+        self._holders.set(name, None)
+        return True
+
     # -- the additional handlers ----------------------------------------------------------------------------------------------
 
     def _add_handler(self, message: AddHandler) -> None:
@@ -330,6 +357,8 @@ class Delivery(Actor[DeliveryMessage]):
             if known is None and consumer.durable:
                 self._store(consumer)
         self._by_topic.set(consumer, consumer.pattern)
+        if consumer.durable:  # With `each="cluster"`, the position in the shared state holds the records.
+            self._holders.set(consumer.name, consumer.pattern if handler.holds and handler.each == "node" else None)
 
     def _set_old(self, old: OldRecords) -> None:
         self._old = old
@@ -364,6 +393,7 @@ class Delivery(Actor[DeliveryMessage]):
 
     def _store_positions(self) -> None:
         unstored, self._unstored, self._store_at = self._unstored, {}, None
+        self._holders.store()
         for consumer in unstored:
             self._store(consumer)
 

@@ -37,11 +37,12 @@ from coterie.proto.command import CHANNELS
 from coterie.state.codec import decode_result
 from coterie.state.commands import Delete, Done, PutKey
 from coterie.state.messages import MapChanges, WatchMap, outcomes_of, request
-from coterie.state.positions import BEGUN, MAX_MOVED, NEXT, PREFIX, STUCK, TOKEN, TOPICS, move_request, number
+from coterie.state.positions import BEGUN, HOLDS, MAX_MOVED, NEXT, PREFIX, STUCK, TOKEN, TOPICS, move_request, number
 
 # After this node's last process has ended, a process elsewhere has this many seconds to continue before the status warns.
 TAKEOVER: Final = 15.0
 PAUSE: Final = 0.5  # The consumer waits this many seconds between checks of its processes, and before it retries a failed command.
+HOLD_PAUSE: Final = 5.0  # If full maps or disks refuse the key `HOLDS`, the consumer tries again after this many seconds.
 
 
 class ClusterLinks(NamedTuple):
@@ -118,6 +119,7 @@ class ClusterConsumer(AdditionalConsumer):
         self._continued_at = -math.inf  # A process of another node last stored a position at this time.
         self._refusal = ""  # This text says why the cluster does not accept the positions.
         self._announced: tuple[str, int] | None = None  # This pair holds the pattern and the token of the last `_announce`.
+        self._hold_at = 0.0  # The consumer may store the key `HOLDS` from this time on.
         self.handover = Handover(context, self.name, self.topics, links.state, links.copies, self._wake)
 
     @property
@@ -246,6 +248,8 @@ class ClusterConsumer(AdditionalConsumer):
             self.handover.check(bool(self.handover.heir) and self._is_idle())
         if self._stored is not None and self._announced != (self.pattern, self._token) and self._save_at <= time.monotonic():
             self._announce(self._stored)
+        if self._stored is not None and HOLDS not in self._stored and self._hold_at <= time.monotonic():
+            self._hold()
         if self._stored is not None and not self._saving and self._save_at <= time.monotonic():
             if self._begun and self._unsaved:
                 self._save()
@@ -271,6 +275,15 @@ class ClusterConsumer(AdditionalConsumer):
         for command in commands:
             with contextlib.suppress(InvalidRequest):  # If the pattern is too long for a key, only the topics with a position count.
                 self._when_done(self._links.state(request(command)), self._announcement_ended)
+
+    def _hold(self) -> None:
+        """Let the position hold its records, if a process that knows this rule runs it."""
+        if any(offer.holds and offer.ref.is_alive() for offer in self._offers.values()):
+            self._hold_at = math.inf
+            self._when_done(self._links.state(request(PutKey(self._map, HOLDS, b"1"))), self._hold_ended)
+
+    def _hold_ended(self, answer: LightFuture) -> None:
+        self._hold_at = time.monotonic() + HOLD_PAUSE
 
     def _announcement_ended(self, answer: LightFuture) -> None:
         if answer.error is not None:

@@ -164,7 +164,7 @@ class Connection:
         """
         if message.__class__ is Publish and self._join_run(message, answer):
             return
-        number = next(self._numbers)
+        number = _signed(next(self._numbers), message)
         try:  # The request is encoded here, so that the caller gets the error for a value that can't be encoded.
             item = encode(_request(number, message, self.local))
         except (TypeError, ValueError, OverflowError) as error:
@@ -199,9 +199,9 @@ class Connection:
         with self._lock:
             if self._idle or self._closed:
                 return False
-            number, run = next(self._numbers), self._run
+            number, run = _signed(next(self._numbers), message), self._run
             self._asked[number] = message, answer
-            if run is None or run[2] != topic or len(run[1]) == RUN_LENGTH:
+            if run is None or run[2] != topic or len(run[1]) == RUN_LENGTH or (run[1][0] < 0) != (number < 0):
                 run = self._run = [_RUN, [], topic, [], []]
                 self._waiting.append(run)
             run[1].append(number)
@@ -395,7 +395,7 @@ class Connection:
         elif kind == _RUN:
             self._run_requested(number, *content)
         elif kind == _PUBLISH:
-            self._requested(number, Publish(*content))
+            self._requested(number, Publish(*content, accepted=number < 0))
         elif kind == _DELIVER:
             self._requested(number, CallHandler(content[0], Deliver(*content[1:])))
         elif kind == _ASK:
@@ -415,7 +415,7 @@ class Connection:
         if len(numbers) != len(data) or len(names) != len(data):
             raise ValueError(f"{len(names)} classes and {len(numbers)} numbers for {len(data)} publishes")
         self._latest = numbers[-1]
-        run = PublishRun(topic, numbers, data, names)
+        run = PublishRun(topic, numbers, data, names, accepted=numbers[0] < 0)
         if self._respond(run, _RunReply(self, numbers)) is not LATER:
             for number, publish in run.each():
                 self._requested(number, publish)
@@ -476,6 +476,14 @@ def _memory(item: Item) -> int:
     if isinstance(item, bytes):
         return len(item) + MESSAGE_BYTES
     return sum(map(len, item[3])) + len(item[3]) * MESSAGE_BYTES if item[0] == _RUN else MESSAGE_BYTES
+
+
+def _signed(number: int, message: object) -> int:
+    """Return the number of a request, which is negative for an `accepted` publish.
+
+    A node of 0.11.0 takes no further field in the short forms of a publish, but it returns any number as it is.
+    """
+    return -number if type(message) is Publish and message.accepted else number
 
 
 def _request(number: int, message: Any, is_local: bool) -> list[Any]:
@@ -625,7 +633,7 @@ class DirectConnection:
             return False
         intact = False  # The flag stays false if a signal handler raises an error, since a part of the answer may be lost then.
         try:
-            self._number += 1
+            self._number = _signed(abs(self._number) + 1, message)
             try:
                 if message.__class__ in (CacheRead, CacheChange) and len(message.data) < DIRECT_BYTES:
                     data = self._pack([_CACHE, self._number, message.__class__ is CacheChange, message.data])

@@ -1,6 +1,7 @@
 """The routes with which operators retry and skip the records of functions and handlers.
 
 Both store an order in the shared state, which every node then carries out (`node.delivery.orders`).
+The route in `position_routes` shares their checks and their audit line.
 """
 
 from __future__ import annotations
@@ -24,8 +25,10 @@ from coterie.actors.messages.requests import Operate
 from coterie.actors.replication.publish_checks import check_timeout, check_topic
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.procedures import Procedure
+from coterie.node.delivery.holders import ForgetHandler
 from coterie.node.operations.actors_api import text_of
 from coterie.node.operations.audit import log_order
+from coterie.node.operations.position_routes import FORGET, forget, position_in
 from coterie.proto.packing import pack
 from coterie.proto.untrusted import dump_json, shown
 from coterie.state.codec import decode_result
@@ -37,7 +40,7 @@ from coterie.state.record_orders import ORDERS, Order
 
 RETRY: Final = "retry-records"
 SKIP: Final = "skip-record"
-ROUTES: Final = (RETRY, SKIP)
+ROUTES: Final = (RETRY, SKIP, FORGET)
 
 
 class RecordRoutes(NamedTuple):
@@ -53,7 +56,7 @@ class RecordRoutes(NamedTuple):
     buffer: ReplicationBuffer
     state: Callable[[StateCommand | StateRead], LightFuture]
     publish: Callable[[Publish], LightFuture]
-    delivery: Callable[[FindHandlers], LightFuture]
+    delivery: Callable[[FindHandlers | ForgetHandler], LightFuture]
     writer: Callable[[StoreNow], LightFuture]
 
     def operate(self, message: Operate) -> Procedure[bytes]:
@@ -61,9 +64,16 @@ class RecordRoutes(NamedTuple):
         if not isinstance(message.fields, bytes):
             raise InvalidRequest("fields: give a JSON object as bytes")
         timeout = None if message.timeout is None else check_timeout(message.timeout, 0.0)
-        order = _order_in(parse_object(message.fields), is_skip=message.route == SKIP)
+        document = parse_object(message.fields)
+        if message.route == FORGET:
+            name = position_in(document)
+            order = Order(name, None)  # The order only names the position in the log.
+            steps = forget(name, self.state, self.delivery, timeout)
+        else:
+            order = _order_in(document, is_skip=message.route == SKIP)
+            steps = (self._skip if order.seq else self._retry)(order, timeout)
         try:
-            answer = yield from (self._skip if order.seq else self._retry)(order, timeout)
+            answer = yield from steps
         except Exception as error:
             # The failed request is logged, because it may have taken effect.
             log_order(self.node, message, order, {"error": str(error)})

@@ -143,6 +143,7 @@ _FIELDS: Final[dict[type, dict[str, Callable[[Any], bool]]]] = {
         "since": _optional(_time),
         "function": _optional(_text),
         "keeps_order": _flag,
+        "holds": _flag,
     },
     messages.SetRetention: {"retention": _one_of(messages.Retention)},
     Losses: {"publishes": _counts, "events": _number},

@@ -99,6 +99,7 @@ HTTP = {
     "POST /requeue": OPERATE,
     "POST /retry-records": OPERATE,
     "POST /skip-record": OPERATE,
+    "POST /forget-position": OPERATE,
     "GET /backup": ADMIN,
     "POST /join": ADMIN,
     "POST /leave": ADMIN,

@@ -31,6 +31,7 @@ def test_a_topic_function_gets_its_backlog_after_a_snapshot(tmp_path):
             seeds_csv=gossip["n1"],
             bootstrap=name == "n1",
             retain_records=5,
+            position_budget=1,  # Otherwise the others would hold the records for the server that is away.
             trailing_entries=1,
         )
 

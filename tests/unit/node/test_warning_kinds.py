@@ -21,7 +21,20 @@ from coterie.proto.warning_kinds import KINDS
 from coterie.transport.tokens import Role
 
 WELL = ClusterStatus(True, 1, "n1", "", ())
-ABOUT_WORK = ("task", "backlog_", "job_", "maps_", "store_", "limit_", "actor_", "more_of_work", "archive_differs")
+ABOUT_WORK = (
+    "task",
+    "backlog_",
+    "job_",
+    "maps_",
+    "store_",
+    "limit_",
+    "actor_",
+    "more_of_work",
+    "archive_differs",
+    "too_many_failed_tasks",
+    "records_held",
+    "position_full",
+)
 # Each of these texts resembles that of another kind.
 TEXTS = (
     "etwas stimmt nicht",
