@@ -189,10 +189,10 @@ def test_a_function_of_a_node_holds_within_its_budget_and_then_gets_a_gap(start:
         eventually(lambda: kept(cluster, "orders") == (21, 40))
         got = []
         with cluster.events(replay=False) as events:
-            cluster.on("orders", each="node", name="billing")(lambda data: got.append(data))
+            cluster.on("orders", each="node", name="billing")(lambda data: got.append(len(data)))
             gap = next(event for event in events if isinstance(event, ReplicationGap))
         assert (gap.first_missing, gap.last_missing) == (1, 20)
-        eventually(lambda: len(got) == 20)
+        eventually(lambda: got == [len(DATA)] * 20)
 
 
 class Main(HandlerActor):
@@ -245,7 +245,7 @@ def test_a_server_that_was_away_gets_all_records(tmp_path: Path) -> None:
         eventually(lambda: "n3" not in [member.id for member in cluster["n1"].status().members if member.state == "alive"])
         for number in range(1, 500):
             cluster["n1"].publish("orders", number)
-        cluster.start("n3")
+        cluster.restart("n3")
         cluster["n3"].on("orders", each="node", name="audit")(audit)
         eventually(lambda: 499 in got)
         assert got == list(range(500))
