@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from coterie.actors.errors import HandlerFailed, RejectRecord
+from coterie.actors.errors import CoterieError, HandlerFailed, RejectRecord
 
 DELIBERATE: Final = "_coterie_deliberate"  # With this attribute, a plain `HandlerFailed` counts as deliberate.
-UNFIT: Final = "_coterie_unfit"  # With this attribute, a `RejectRecord` comes from coterie, and a deploy may end it.
+_UNFIT: Final = "_coterie_unfit"  # With this attribute, an error comes from coterie, and a deploy may end it.
 
 
 def is_deliberate(error: BaseException) -> bool:
@@ -24,8 +24,18 @@ def is_deliberate(error: BaseException) -> bool:
 
 def _is_deliberate(error: BaseException) -> bool:
     if isinstance(error, RejectRecord):
-        return UNFIT not in vars(error)
+        return not is_unfit(error)
     return isinstance(error, HandlerFailed) and (type(error) is not HandlerFailed or DELIBERATE in vars(error))
+
+
+def mark_unfit[E: CoterieError](error: E) -> E:
+    """Mark the error for a message or a record that its receiver's code can't take."""
+    vars(error)[_UNFIT] = True
+    return error
+
+
+def is_unfit(error: BaseException) -> bool:
+    return _UNFIT in vars(error)
 
 
 def ungrouped(error: BaseException) -> Iterator[BaseException]:

@@ -85,8 +85,8 @@ class Record:
     time: float
     attempt: int = 1
     headers: dict[str, str] | None = None
-    # This is true if the record carries the name of its value's class.
-    _has_class: bool = attrs.field(default=False, init=False, eq=False, repr=False)
+    # This is the name of the class of the record's value, or "" for plain data.
+    _class_name: str = attrs.field(default="", init=False, eq=False, repr=False)
 
 
 @attrs.define(slots=True)
@@ -399,7 +399,7 @@ class HandlerActor(Actor[Any]):
         data, headers = record_batch.content_of(published)
         seq = batch.first_seq + at if batch.first_seq else 0
         record = Record(batch.topic, seq, batch.index, batch.time, batch.attempt if at == 0 else 1, record_batch.visible(headers))
-        record._has_class = headers is not None and record_batch.CLASS_HEADER in headers
+        record._class_name = headers.get(record_batch.CLASS_HEADER, "") if headers else ""
         letter = batch.letters[at] if batch.letters is not None else None
         with TRACING.current(_deliver_span(batch, record)) if TRACING.on else _UNTRACED:
             if letter is not None and self.__wants_letter_record:

@@ -29,7 +29,7 @@ from coterie.actors.delivery.settings import DeliverySettings
 from coterie.actors.delivery.skips import Skips
 from coterie.actors.delivery.topic_queue import TopicQueue
 from coterie.actors.disk.lmdb_format import Damaged
-from coterie.actors.errors import HandlerFailed, describe
+from coterie.actors.errors import HandlerFailed, RejectRecord, describe
 from coterie.actors.handler_messages import ALL_TOPICS, OF_PROCESS, Deliver, Delivered
 from coterie.actors.management.shown_letters import read_letter
 from coterie.actors.messages import Failing, Publish, ReplicationGap
@@ -439,7 +439,8 @@ class Consumer:
         topic.failures += by_handler
         self._note_error(topic, error)
         name, seq, text = topic.topic, topic.cursor, describe(error)
-        rejected = by_handler and is_deliberate(error)
+        # A topic function with `unfit="letter"` rejects an unfit record, which is no deliberate error.
+        rejected = by_handler and (is_deliberate(error) or isinstance(error, RejectRecord))
         pause = self._pause(topic.failures)
         if not rejected and (line := self._bugs.admit(bug_of(error), name)) is not None:
             self.log.warning(

@@ -358,8 +358,9 @@ class RegisterHandler(Request[bool]):
         strict: Whether a failing message or record keeps its place until it returns, or raises a deliberate error. With False,
             a tell, a timer or a record that has begun no step or ask becomes a dead letter after `Config.repl_attempts` attempts.
             So does every record with `each="process"`.
-        unfit: For a class, "letter" makes a dead letter of a message that it can't take, unless that has begun a step or an ask.
+        unfit: "letter" makes a dead letter of a message that the actor can't take, unless that has begun a step or an ask.
             With "wait", such a message is retried like any other, so it waits for a deploy, and blocks later ones.
+            None: "wait" for a class, and "letter" for a running actor.
         concurrency: With `each="key"`, how many calls run at a time in this process. None: 16 threads, or 1,000 coroutines.
         backoff: For a class, the pause before the first retry. It doubles, and has jitter. None: `Config.repl_retry`.
         max_backoff: For a class, the longest pause before a retry. None: ten minutes, or `backoff` if that is longer.
@@ -382,7 +383,7 @@ class RegisterHandler(Request[bool]):
     kwargs: Mapping[str, Any] = attrs.field(factory=dict, kw_only=True, converter=_or_empty, repr=False, hash=False, metadata=_LOCAL)
     grace: float | None = attrs.field(default=None, kw_only=True, converter=to_seconds, metadata=_LOCAL)
     strict: bool = attrs.field(default=True, kw_only=True, metadata=_LOCAL)
-    unfit: Unfit = attrs.field(default="wait", kw_only=True, metadata=_LOCAL)
+    unfit: Unfit | None = attrs.field(default=None, kw_only=True, metadata=_LOCAL)
     concurrency: int | None = attrs.field(default=None, kw_only=True, metadata=_LOCAL)
     backoff: float | None = attrs.field(default=None, kw_only=True, converter=to_seconds, metadata=_LOCAL)
     max_backoff: float | None = attrs.field(default=None, kw_only=True, converter=to_seconds, metadata=_LOCAL)

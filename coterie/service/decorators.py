@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, Unpack, over
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.messages import Each, RegisterHandler, StartAt
+from coterie.actors.messages.fields import Unfit
 from coterie.actors.messages.requests import RegisterOptions
 from coterie.sdk.link import Link
 from coterie.service.functions import Functions
@@ -53,6 +54,7 @@ class Decorators:
         name: str | None = None,
         type: object = None,  # noqa: A002 - as in `RegisterHandler`
         strict: bool = True,
+        unfit: Unfit = "letter",
     ) -> Callable[[F], F]:
         """Call a function with each record of a topic, one at a time.
 
@@ -66,7 +68,6 @@ class Decorators:
         the topic, the number and the headers. An `async` function runs on the application's event loop.
 
         If the function raises, the record keeps its place, and runs again with growing pauses. Later records of its topic wait.
-        A record that doesn't fit the type becomes a dead letter at once, as after `RejectRecord`.
 
         Args:
             topic: A topic, or a pattern with the wildcards `*`, `?` and `[…]`.
@@ -78,6 +79,9 @@ class Decorators:
             name: The name under which coterie stores the function's position. It is required, unless `each` is `process`.
             type: The type of the records, in place of the parameter's annotation.
             strict: With False, or with `each="process"`, a record becomes a dead letter after `Config.repl_attempts` failures.
+            unfit: What happens to a record that doesn't fit the type, such as one of another class.
+                `letter`: it becomes a dead letter at once, which stays open until you requeue or dismiss it.
+                `wait`: it is retried like a record on which the function fails, so it waits for a deploy, and blocks later ones.
 
         Raises:
             InvalidRequest: `each` or `name` is missing, or a value is not valid.
@@ -92,7 +96,7 @@ class Decorators:
 
         def register(function: F) -> F:
             names = sys._getframe(1).f_locals  # annotations may use a class that is defined beside the function
-            self._functions.add_topic(TopicFunction(function, topic, name, each, begins, self._functions.loop, names, type, strict))
+            self._functions.add_topic(TopicFunction(function, topic, name, each, begins, self._functions.loop, names, type, strict, unfit))
             return function
 
         return register

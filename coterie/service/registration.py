@@ -164,6 +164,8 @@ class Registration:
         check_arguments(message)
         if message.grace is not None:
             raise InvalidRequest(f"grace={message.grace!r:.80}: a HandlerActor without `type` has no grace period; leave it out")
+        if message.unfit is not None:
+            raise InvalidRequest(f"unfit={message.unfit!r:.80}: a HandlerActor without `type` decodes no records; leave it out")
         name = message.name or getattr(handler.actor, "handler_name", None)
         for function, _ in self._instances():
             if function.handler_name == name:
@@ -471,8 +473,6 @@ def check_arguments(message: RegisterHandler) -> None:
         raise InvalidRequest("args and kwargs are for the constructor of a class; register the class, or pass them to its start()")
     if message.each == "key" and not is_actor_class(message.ref):
         raise InvalidRequest('with each="key", the cluster starts an instance for each key; register the class of a ClusterActor')
-    if message.unfit != "wait" and not is_actor_class(message.ref):
-        raise InvalidRequest("unfit is an option of a class, whose messages the cluster stores; register the class, or leave it out")
     if message.row_budget is not None and not is_actor_class(message.ref):
         raise InvalidRequest("row_budget is an option of a class with rows; register the class, or leave it out")
     if (message.history, message.history_budget) != (None, None) and not is_actor_class(message.ref):

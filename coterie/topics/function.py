@@ -8,14 +8,16 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from functools import partial
 from inspect import Parameter
-from typing import Any, Final, Literal, cast, get_args, get_origin
+from typing import TYPE_CHECKING, Any, Final, Literal, cast, get_args, get_origin
 
+from coterie.actors.deliberate import mark_unfit
 from coterie.actors.errors import InvalidRequest, RejectRecord, UndecodablePayload, meaning
 from coterie.actors.handler import Record
 from coterie.actors.handler_messages import FOR_HANDLER, REQUEUED
 from coterie.actors.handler_registration import check_strict
 from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.messages import DeadLetter, Each, StartAt
+from coterie.actors.messages.fields import Unfit
 from coterie.actors.runtime.arguments import plain
 from coterie.sdk.calls.annotations import Annotations, UnresolvedAnnotation
 from coterie.sdk.calls.interruptions import Began
@@ -24,6 +26,9 @@ from coterie.sdk.calls.signatures import annotation_text, body_runs, fingerprint
 from coterie.sdk.link import Link
 from coterie.sdk.shared.number_checks import Numbers
 from coterie.transport.logs import Log
+
+if TYPE_CHECKING:
+    from coterie.sdk.payloads.record_classes import RecordReader
 
 LOG: Final = Log("coterie.functions")
 _NO_TYPE: Final = Parameter.empty
@@ -55,6 +60,7 @@ class TopicFunction:
         names: Mapping[str, object] | None = None,
         kind: object = None,
         strict: bool = True,
+        unfit: Unfit = "letter",
     ) -> None:
         topics, name, each, start = plain(topics), plain(name), plain(each), plain(start)
         if not callable(function):
@@ -68,7 +74,10 @@ class TopicFunction:
         if not (kind is None or isinstance(kind, type) or get_origin(kind) or type(kind).__module__.startswith("typing")):
             raise InvalidRequest(f"type={kind!r:.80}: pass a type, such as a dataclass or `Order | Refund`")
         self.strict = check_strict(strict)
+        if unfit not in get_args(Unfit):
+            raise InvalidRequest(f"unfit={unfit!r:.80}: use 'wait' or 'letter'")
         self._given_type = kind
+        self._unfit = unfit
         self.defined, self._loop = function, loop
         self.function = body_runs(function)
         self.handler_topics, self.each, self.start_at = topics, each, start
@@ -76,7 +85,7 @@ class TopicFunction:
         if each == "cluster" and len(self.handler_name.encode()) > MAX_CLUSTER_NAME:
             raise InvalidRequest(f"the name {self.handler_name!r:.80} has more than {MAX_CLUSTER_NAME} bytes; pass a shorter name=…")
         self.began: Began = lambda cancel: None  # a `TurnHandler` replaces it, to cancel a coroutine
-        self._decode: Callable[..., object] | None = None
+        self._reader: RecordReader | None = None
         self.node: Callable[[], Link] | None = None  # `Registration` sets it
         self._numbering: str | None = None  # that of the type, from the first record on
         self._type: object = bytes
@@ -97,12 +106,12 @@ class TopicFunction:
     def prepare(self) -> None:
         """Work out which arguments the function takes, and log it if that fails.
 
-        The fault of one function must not stop the others. Its records become dead letters, which can be requeued.
+        The fault of one function must not stop the others. Its own records wait.
         """
         try:
             self._prepare()
         except InvalidRequest as error:
-            LOG.error("%s. Until then, its records become dead letters", error)
+            LOG.error("%s. Until then, its records wait", error)
 
     def _prepare(self, may_import: bool = True) -> None:
         """Resolve the annotations of the function's arguments. Raises InvalidRequest."""
@@ -126,7 +135,7 @@ class TopicFunction:
         elif data is not None and data.annotation is not _NO_TYPE:
             kind = self._type_of(data, may_import)
         if kind not in (bytes, DeadLetter):
-            self._decode = self._decoder(kind)
+            self._reader = self._reader_of(kind)
         self._type, self._named, self._positional = kind, named, positional
 
     def _takes_record(self, parameter: Parameter, may_import: bool) -> bool:
@@ -162,7 +171,7 @@ class TopicFunction:
     def _may_be_content(self, parameter: Parameter, may_import: bool) -> bool:
         try:
             kind = self._type_of(parameter, may_import)
-            return kind is DeadLetter or self._decoder(kind) is not None
+            return kind is DeadLetter or self._reader_of(kind) is not None
         except InvalidRequest as error:
             if not may_import and isinstance(error, (UnresolvedAnnotation, NameError)):
                 raise
@@ -174,46 +183,49 @@ class TopicFunction:
         except UnresolvedAnnotation as error:
             raise UnresolvedAnnotation(f"{self}, parameter {parameter.name!r}: {error}") from None
 
-    def _decoder(self, kind: object) -> Callable[..., object]:
+    def _reader_of(self, kind: object) -> RecordReader:
         with IMPORTING:
-            from coterie.sdk import payloads
-            from coterie.sdk.payloads import renames, shapes
+            from coterie.sdk.payloads.record_classes import RecordReader
         try:
-            return partial(renames.read, shapes.Shape(kind), payloads.decoder(kind))
+            return RecordReader(kind)
         except InvalidRequest as error:
             raise type(error)(f"{self}: {error}") from None
-
-    def _ready(self) -> None:
-        try:
-            self._prepare()
-        except InvalidRequest as error:
-            raise RejectRecord(str(error)) from None
 
     def handle_sync(self, topic: str, data: bytes, record: Record) -> None:
         headers = record.headers
         if headers and REQUEUED in headers and headers.get(FOR_HANDLER) != self.handler_name:
             return  # another handler had failed on this record
-        self._ready()
-        value: object = data
-        if self._decode is not None:
-            if self._numbering != "":
-                self._check_numbers(topic)
-            try:
-                value = self._decode(data, is_lenient=not record._has_class)
-            except UndecodablePayload as error:
-                raise RejectRecord(f"the record doesn't fit {self}: {error}") from None
+        try:
+            value = self._read(topic, data, record)
+        except UndecodablePayload as error:
+            text = f"the record doesn't fit {self}: {error}"
+            raise mark_unfit(RejectRecord(text) if self._unfit == "letter" else UndecodablePayload(text)) from None
+        except InvalidRequest as error:  # The fault is in the code, so the record waits for a deploy, whatever `unfit` says.
+            raise mark_unfit(InvalidRequest(str(error))) from None
         self._call(value, record)
+
+    def _read(self, topic: str, data: bytes, record: Record) -> object:
+        """Decode a record.
+
+        Raises:
+            UndecodablePayload: The record doesn't fit.
+            InvalidRequest: The function's annotations are broken, or its type has other numbers than the topic.
+        """
+        self._prepare()
+        if self._reader is None:
+            return data
+        decode = self._reader.decoder_for(record._class_name)
+        if self._numbering != "":
+            self._check_numbers(topic)
+        return decode(data)
 
     def _check_numbers(self, topic: str) -> None:
         if self._numbering is None:
             with IMPORTING:
                 from coterie.sdk.payloads.numbering import BY_CLASS, numbering_at
             self._numbering = numbering_at(BY_CLASS, self._type)
-        try:
-            if self.node is not None:
-                Numbers("topic", topic, self._numbering).check_briefly(self.node)
-        except InvalidRequest as error:
-            raise RejectRecord(f"the record doesn't fit {self}: {error}") from None
+        if self.node is not None:
+            Numbers("topic", topic, self._numbering).check_briefly(self.node)
 
     def handle_dead_letter(self, letter: DeadLetter, record: Record) -> None:
         """Pass a dead letter to the function, if its parameter has the type `DeadLetter`."""

@@ -74,7 +74,10 @@ class ActorFunction(TopicFunction):
                 f"{self} needs a `name` with each='cluster', under which its position is stored, so that renaming the class loses no "
                 f"records. If it has run with coterie 0.11.0 or earlier, name={default_name!r} keeps its position"
             )
-        super().__init__(self._ask, topics, name or default_name, each or "node", start_at or "now", loop, kind=message.type, strict=strict)
+        unfit = "letter" if message.unfit is None else message.unfit
+        super().__init__(
+            self._ask, topics, name or default_name, each or "node", start_at or "now", loop, None, message.type, strict, unfit
+        )
         self.handler_function = cls.__qualname__  # without the module, whose name depends on how it was started
         self._prepare()  # unlike an annotation, the type must be complete now
 

@@ -16,14 +16,12 @@ from coterie.sdk.payloads.exact.differences import Differences
 from coterie.sdk.payloads.exact.tags import lost_paths
 from coterie.sdk.payloads.numbering import BY_CLASS, NO_PATHS, numbering_at
 from coterie.sdk.payloads.reading import read_json
+from coterie.sdk.payloads.record_classes import BINARY, BYTES, holds, label_of, names_taken_by, other_class
 from coterie.sdk.payloads.shapes import Shape, has_fields
 from coterie.sdk.payloads.unset import mark_unset
 from coterie.sdk.payloads.writing import write
 from coterie.state.durable.messages import MAX_DATA, label_in
 
-# A mailbox labels raw bytes with this class name. On a topic, bytes have no class, because Go and HTTP clients send JSON as bytes.
-BYTES: Final = "bytes"
-_BINARY: Final = (bytes, bytearray, memoryview)
 _SCALARS: Final = (bool, int, float, str)
 # This text replaces the class name of a reply that only has the form with type tags. A caller of 0.6.0 quotes the text in its error.
 _ONLY_EXACT: Final = "a reply of coterie 0.7.0"
@@ -38,10 +36,6 @@ class Encoded(NamedTuple):
         """Return a message without the headers for its time zones and its unset fields."""
         kept = {name: text for name, text in (self.headers or {}).items() if name not in (EXACT_HEADER, UNSET_HEADER)}
         return Encoded(self.data, kept or None)
-
-
-def _name_of(value: object) -> str:
-    return BYTES if isinstance(value, _BINARY) else payloads.name_of(value)
 
 
 def limited(what: str, data: bytes) -> bytes:
@@ -60,7 +54,7 @@ def _encoder(cls: type) -> Callable[[object], bytes]:
 
 def encode_message(value: object) -> Encoded:
     """Encode a message without its details. Raises InvalidRequest or PayloadTooLarge."""
-    name = _name_of(value)
+    name = label_of(value)
     cls: type = type(value)
     return Encoded(limited("message", _encoder(cls)(value)), {CLASS_HEADER: name} if name else None)
 
@@ -68,14 +62,6 @@ def encode_message(value: object) -> Encoded:
 @lru_cache(maxsize=4096)
 def _exact_codec(shape: Shape) -> ExactCodec:
     return ExactCodec(shape.hint, "message")
-
-
-def _names_of(cls: object) -> set[str]:
-    if not isinstance(cls, type):
-        return set()
-    # The lookup uses `vars`, so that a subclass doesn't inherit the former names of its base.
-    former = vars(cls).get("__former_names__", ())
-    return {BYTES if cls is bytes else payloads.class_name(cls), *([former] if isinstance(former, str) else former)}
 
 
 class _Member:
@@ -86,18 +72,6 @@ class _Member:
         # `decode` and `encode` replace themselves on first use, because a model may name classes that are defined later.
         self.decode: Callable[[bytes], object] = self._first_decode
         self.encode: Callable[[object], bytes] = self._first_encode
-
-    @property
-    def names(self) -> set[str]:
-        """The classes that this type takes."""
-        if self.shape.choices:
-            return {_name_of(choice) for choice in self.shape.choices}
-        return _names_of(self.shape.cls)
-
-    def holds(self, names: list[str]) -> bool:
-        """Return whether this type is a container for all these classes."""
-        inside = {name for part in self.shape.args for each in part.members for name in _names_of(each.cls)}
-        return inside.issuperset(names)
 
     def _first_decode(self, data: bytes) -> object:
         try:
@@ -128,7 +102,7 @@ class Classes:
         self._members = [] if shape.cls is object else [_Member(each) for each in shape.members]
         self._by_name: dict[str, list[_Member]] = {}
         for member in self._members:
-            for name in member.names:
+            for name in names_taken_by(member.shape):
                 same = self._by_name.setdefault(name, [])
                 if name and same and not member.shape.choices:
                     raise InvalidRequest(f"two types of {self} have the name {name!r}, and a message carries no more than that; rename one")
@@ -187,8 +161,7 @@ class Classes:
         if not name:
             return self._only_fitting([each for each in self._members if from_topic or each.shape.cls is not bytes], data)
         if not (members := self._taking(name)):
-            remedy = "add the class to that annotation, or after a rename list the old name in `__former_names__` of the new class"
-            raise UndecodablePayload(f"its class is {name!r:.80}, but {self._method} lists {self}; {remedy}")
+            raise other_class(name, self._method, self)
         return self._only_fitting(members, data)
 
     def unknown_fields(self, data: bytes, headers: dict[str, str] | None, value: object) -> tuple[str, ...]:
@@ -203,7 +176,7 @@ class Classes:
 
     def _taking(self, name: str) -> list[_Member]:
         if name.startswith("["):
-            return [member for member in self._by_name.get("", ()) if member.holds(name[1:-1].split())]
+            return [member for member in self._by_name.get("", ()) if holds(member.shape, name)]
         return self._by_name.get(name, [])
 
     def _only_fitting(self, members: list[_Member], data: bytes) -> object:
@@ -225,7 +198,7 @@ class Classes:
 
     def check_replies(self) -> None:
         """Raise InvalidRequest if one of the types has no JSON form."""
-        if any(member.shape.cls not in _BINARY for member in self._members):
+        if any(member.shape.cls not in BINARY for member in self._members):
             self._exact()
 
     def encode_reply(self, value: object) -> Encoded:
@@ -233,7 +206,7 @@ class Classes:
 
         Raises InvalidRequest or PayloadTooLarge.
         """
-        if not self._members or value is None or type(value) in (*_SCALARS, *_BINARY):
+        if not self._members or value is None or type(value) in (*_SCALARS, *BINARY):
             return self._released_reply(value)
         try:
             released = self._released_reply(value)
@@ -263,7 +236,7 @@ class Classes:
     def _released_reply(self, value: object) -> Encoded:
         """Encode a reply that a caller of 0.6.0 gets back equal."""
         # The name omits the classes of a container's items, since the reply's own annotation checks the items.
-        name = _name_of(value).partition("[")[0]
+        name = label_of(value).partition("[")[0]
         headers = {CLASS_HEADER: name} if name else None
         if not self._members and name in ("", BYTES):
             data = payloads.encode(value)

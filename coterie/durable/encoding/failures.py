@@ -11,16 +11,8 @@ from typing import Final
 
 import msgspec
 
-from coterie.actors.deliberate import DELIBERATE, UNFIT, is_deliberate, ungrouped
-from coterie.actors.errors import (
-    CoterieError,
-    Deadlock,
-    HandlerFailed,
-    PayloadTooLarge,
-    RejectRecord,
-    describe,
-    meaning,
-)
+from coterie.actors.deliberate import DELIBERATE, is_deliberate, mark_unfit, ungrouped
+from coterie.actors.errors import CoterieError, Deadlock, HandlerFailed, PayloadTooLarge, RejectRecord, describe, meaning
 from coterie.durable.encoding.error_forms import (
     ARGS,
     ErrorForm,
@@ -109,13 +101,7 @@ def is_overtime(error: BaseException) -> bool:
 
 def unfit(text: str) -> RejectRecord:
     """Return the error for a message that this version of a class can't take."""
-    error = RejectRecord(text)
-    vars(error)[UNFIT] = True
-    return error
-
-
-def is_unfit(error: BaseException) -> bool:
-    return UNFIT in vars(error)
+    return mark_unfit(RejectRecord(text))
 
 
 def is_over_limit(error: BaseException) -> bool:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
-from coterie.actors.deliberate import is_deliberate
+from coterie.actors.deliberate import is_deliberate, is_unfit
 from coterie.actors.messages.fields import Unfit
-from coterie.durable.encoding.failures import is_over_limit, is_unfit
+from coterie.durable.encoding.failures import is_over_limit
 
 DEATHS: Final = 5  # A message fails for good only after this many turns have died while running it. Fewer deaths could be bad luck.
 

@@ -43,7 +43,7 @@ def begun_ask_is_answered() -> Patch:
 
 def missing_method_is_deliberate() -> Patch:
     """A process without the method refuses the message for good."""
-    return deliberate, "UNFIT", "no such mark"
+    return deliberate, "is_unfit", lambda error: False
 
 
 def timeout_is_deliberate() -> Patch:
