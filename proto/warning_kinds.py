@@ -612,6 +612,13 @@ ACTOR_LETTERS: Final = Kind(
     "List them with `coterie actors letters NAME`, and then `requeue` or `dismiss` them. "
     "The warning also counts those that only the topic has. Requeue these with `coterie dead-letters`, before retention removes them.",
 )
+FUNCTION_LETTERS: Final = Kind(
+    "function_letters",
+    WORK,
+    WARNING,
+    "A topic function has dead letters of records that don't fit it.",
+    "List them with `coterie actors letters NAME`, and then `requeue` or `dismiss` them.",
+)
 ACTOR_LARGE: Final = Kind(
     "actor_large",
     WORK,

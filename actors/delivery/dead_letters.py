@@ -17,6 +17,7 @@ from typing import Final
 import attrs
 
 from coterie.actors.buffer.messages import NewBatch
+from coterie.actors.deliberate import is_unfit
 from coterie.actors.delivery.topic_queue import TopicQueue
 from coterie.actors.errors import Indeterminate, describe
 from coterie.actors.handler_messages import FOR_HANDLER, REQUEUED
@@ -25,7 +26,7 @@ from coterie.actors.messages import DeadLetter, DeadLettered, Failing, Publish
 from coterie.actors.runtime import LightFuture, WhenDone
 from coterie.actors.runtime.durations import brief_duration
 from coterie.proto import warning_kinds
-from coterie.proto.dead_letter import MAILBOX, PREFIX, letter_headers
+from coterie.proto.dead_letter import LETTER_ID, MAILBOX, PREFIX, letter_headers
 from coterie.proto.record_batch import CLASS_HEADER, Record, content_of
 from coterie.proto.status_warnings import StatusWarning
 from coterie.transport.logs import Log
@@ -48,7 +49,7 @@ def letter_id(topic: str, seq: int, node: str) -> str:
     return PREFIX + hashlib.sha256(name).hexdigest()
 
 
-def write_letter(letters: str, letter: DeadLetter, class_name: str = "") -> Publish:
+def write_letter(letters: str, letter: DeadLetter, class_name: str = "", stays_open: bool = False) -> Publish:
     """Return the `Publish` of a dead letter on the topic `letters`.
 
     Ignores the letter's number and time, which it does not have yet.
@@ -56,11 +57,15 @@ def write_letter(letters: str, letter: DeadLetter, class_name: str = "") -> Publ
     own = letter_headers(letter.topic, letter.seq, letter.index, letter.published, letter.node, letter.attempts, letter.reason)
     if letter.handler:
         own[FOR_HANDLER] = letter.handler
+        if stays_open:
+            own[LETTER_ID] = f"0 {letter.handler}"
     message_id = letter_id(letter.topic, letter.seq, f"/{letter.handler}" if letter.handler else letter.node)
     return Publish(letters, letter.data, message_id=message_id, headers={**letter.headers, **own}, class_name=class_name)
 
 
-def letter_for(letters: str, batch: NewBatch, seq: int, node: str, handler: str, attempts: int, reason: str) -> Publish:
+def letter_for(
+    letters: str, batch: NewBatch, seq: int, node: str, handler: str, attempts: int, reason: str, stays_open: bool = False
+) -> Publish:
     """Return the `Publish` of a dead letter for the record `seq` of a batch."""
     record = batch.records[seq - batch.first_seq]
     data, headers = content_of(record)
@@ -78,7 +83,7 @@ def letter_for(letters: str, batch: NewBatch, seq: int, node: str, handler: str,
         headers=application_headers(headers),
         handler=handler,
     )
-    return write_letter(letters, letter, _class_of(record))
+    return write_letter(letters, letter, _class_of(record), stays_open)
 
 
 def _class_of(record: Record) -> str:
@@ -162,7 +167,7 @@ class Letters:
         front = queue.front(1)
         if front is None:
             return False
-        letter = letter_for(self.topic, front[0], queue.cursor, self._node, self._handler, queue.failures, describe(error))
+        letter = letter_for(self.topic, front[0], queue.cursor, self._node, self._handler, queue.failures, describe(error), is_unfit(error))
         self._pending[queue.topic] = _PendingLetter(letter)
         self.resend(time.monotonic())
         return True

@@ -175,6 +175,7 @@ class StateCore:
             report = task_reports.report(self.state, int(self._ports.wall() * 1000))
             warnings = (*report.warnings, *self._stores.warnings(self._ports.now()), *reached_limits(self.state))
             warnings += tuple(evicted_replies(self.state, self._ports.wall()))
+            warnings += tuple(self.state.actors.function_letters.warnings())
             reply.set(
                 report._replace(warnings=warnings, stores=store_reports.report(self.state.stores), largest=tuple(largest_uses(self.state)))
             )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from fnmatch import fnmatchcase
 from typing import Any, ClassVar, Final, NamedTuple
 
@@ -18,6 +18,7 @@ from coterie.actors.messages import DeadLetter, DeadLetters, LetterPage, Publish
 from coterie.actors.replication.publish_checks import check_timeout, check_topic
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture
 from coterie.actors.runtime.procedures import Procedure, Procedures
+from coterie.node.delivery.letter_keeper import LetterKeeper
 from coterie.node.delivery.letter_numbers import LetterNumbers
 from coterie.node.operations.actor_letters import letter_of_row, with_call
 from coterie.node.operations.audit import log_requeue
@@ -58,11 +59,13 @@ class _Stored(NamedTuple):
         return read_letter(self.seq, self.time, self.record)
 
 
-LetterMessage = DeadLetters | Requeue | NewBatch
+LetterMessage = DeadLetters | Requeue | Publish | NewBatch
 
 
 class DeadLetterService(Actor[LetterMessage]):
     """Answers `DeadLetters` and `Requeue`, and gets each new batch of the topic.
+
+    A `Publish` is a topic function's letter that stays open.
 
     Args:
         topic: The dead-letter topic.
@@ -89,6 +92,7 @@ class DeadLetterService(Actor[LetterMessage]):
         self._node_id = node
         self._procedures = Procedures(self.when_done)
         self._numbers = LetterNumbers(state, self._begin)
+        self._keeper = LetterKeeper(topic, state, self._begin, self._record)
 
     def on_start(self) -> None:
         self._begin(self._number_stored())
@@ -104,6 +108,8 @@ class DeadLetterService(Actor[LetterMessage]):
             self._begin(self._page(message), self.reply_to)
         elif isinstance(message, Requeue):
             self._begin(self._requeue(message), self.reply_to)
+        elif isinstance(message, Publish):
+            self._begin(self._publish_open(message), self.reply_to)
         else:
             self._numbers.arrived(enumerate(message.records, message.first_seq))
         return LATER
@@ -119,6 +125,12 @@ class DeadLetterService(Actor[LetterMessage]):
 
     def on_stop(self) -> None:
         self._procedures.stop(Indeterminate("the node is stopping; the request may have taken effect"))
+
+    def _publish_open(self, letter: Publish) -> Procedure[Published]:
+        published: Published = yield self._publish(letter)
+        headers = (letter.headers or {}) | ({CLASS_HEADER: letter.class_name} if letter.class_name else {})
+        yield from self._keeper.keep(published.seq, letter.data, headers)
+        return published
 
     # -- listing ----------------------------------------------------------------------------------------------------------------
 
@@ -174,7 +186,7 @@ class DeadLetterService(Actor[LetterMessage]):
         """Fill a page with the open letters whose copies retention has removed."""
         size = 0
         while before > 1:
-            rows = decode_letters((yield self._read("latest_letters", [before, 256])))
+            rows = decode_letters((yield self._read("latest_letters", [before, 256, self._topic])))
             for row in rows.letters:
                 if len(found) == request.limit or size >= READ_BYTES:
                     return LetterPage(tuple(found), row.number + 1)
@@ -184,7 +196,7 @@ class DeadLetterService(Actor[LetterMessage]):
             before = rows.next or 0
         return LetterPage(tuple(found))
 
-    def _read(self, op: str, arguments: list[int] | list[str]) -> LightFuture:
+    def _read(self, op: str, arguments: Sequence[int | str]) -> LightFuture:
         # A local read lets the list work without a quorum.
         return self._state(shared_state.StateRead(op, pack(arguments), consistency="local"))
 
@@ -222,7 +234,7 @@ class DeadLetterService(Actor[LetterMessage]):
                     return letter, with_owner(headers, letter.handler)  # A requeued letter keeps its owner, even if that actor is gone.
                 return letter, (yield from self._with_owner(letter, headers, {}))
         if number < end:
-            for row in decode_letters((yield self._read("latest_letters", [number + 1, 1]))).letters:
+            for row in decode_letters((yield self._read("latest_letters", [number + 1, 1, self._topic]))).letters:
                 if row.number == number and (letter := letter_of_row(row)) is not None:
                     return letter, row.headers
         held = f"{first} to {end - 1}" if end > first else "none"
@@ -292,6 +304,9 @@ class DeadLetterService(Actor[LetterMessage]):
         """Return the numbers of the first retained record and of the next new one."""
         state = self._buffer.state(topic)
         return max(1, state.first_seq), max(1, state.next_seq)
+
+    def _record(self, number: int) -> Record | None:
+        return next((stored.record for stored in self._backwards(self._topic, number, number + 1)), None)
 
     def _backwards(self, topic: str, first: int, end: int) -> Iterator[_Stored]:
         """Yield the records from `end` - 1 down to `first`, as far as they are retained."""

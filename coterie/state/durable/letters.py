@@ -24,11 +24,11 @@ from coterie.state.durable.replies import ActorRecord
 from coterie.state.table_kinds import REBUILT, Kind, Scope
 from coterie.state.tables import Table, Tables, number_key, pack, text_key
 
-# The next two limits bound the open letters of one actor, or of one class with keys. They are part of the protocol.
+# The next two limits bound the open letters of one actor, class with keys or topic function. They are part of the protocol.
 MAX_OPEN: Final = 250_000
 MAX_OPEN_BYTES: Final = 256 << 20
 FATES_IN_ROW: Final = 256
-EARLIER: Final = 1 << 62  # Ids from this number on stand for letters from before format 11, which got no id of their own.
+EARLIER: Final = 1 << 62  # Ids from this number on stand for copies without an id: those of topic functions, or from before format 11.
 # This header names the dead-letter topic that has a letter's copy. The code that reads the copy adds the header.
 KEPT_ON: Final = PREFIX + "kept-on"
 _NOT_COPIED: Final = (PREFIX, ORDER_HEADER, TIMER_HEADER, NUMBER_HEADER)
@@ -126,10 +126,9 @@ class OpenLetters(dict[str, Table[Letter]]):
         place = self.numbers.get(number_key(number))
         return None if place is None else self.find(*place)
 
-    def page(self, name: str, after: int, through: int, most: int) -> tuple[list[Letter], int | None]:
-        """Return the oldest letters in a range of ids, and the next `after`, if any."""
-        letters, is_full = first_letters((letter for _, letter in self[name].items(number_key(after + 1), number_key(through + 1))), most)
-        return letters, letters[-1].id if is_full else None
+    def between(self, name: str, after: int, through: int) -> Iterator[Letter]:
+        """Yield an actor's letters in a range of ids, oldest first."""
+        return (letter for _, letter in self[name].items(number_key(after + 1), number_key(through + 1)))
 
     def latest(self, before: int) -> Iterator[Letter]:
         """Yield the letters of all actors whose numbers are below this one, latest first."""
@@ -176,7 +175,7 @@ class OpenLetters(dict[str, Table[Letter]]):
 
     def drop_some(self, name: str) -> int:
         """Dismiss some letters of a deleted actor. Returns how many are left."""
-        for letter in self.page(name, 0, self.last_id, FATES_IN_ROW)[0]:
+        for letter in first_letters(self.between(name, 0, self.last_id), FATES_IN_ROW)[0]:
             self.close(name, letter.id, Fate.DISMISSED)
         return len(self[name])
 

@@ -208,9 +208,10 @@ def erase_traces(table: ActorTable, command: repairs.EraseTraces, index: int) ->
 
 
 def dismiss_letters(table: ActorTable, command: DismissLetters, index: int) -> Result:
-    if command.actor not in table:
+    if not requeues.owns_letters(table, command.actor):
         return Refused(unknown_actor(command.actor))
-    return Done(index) if table.unkept.pop(command.actor, None) else NOTHING
+    of_function = table.function_letters.dismiss_unkept(command.actor)
+    return Done(index) if table.unkept.pop(command.actor, None) or of_function else NOTHING
 
 
 # -- messages -----------------------------------------------------------------------------------------------------------------------
@@ -379,4 +380,5 @@ OPERATIONS: Final[dict[type, Callable[[ActorTable, Any, int], Result]]] = {
     repairs.ChangeLetters: requeues.change_letters,
     repairs.RequeueLetter: requeues.requeue_letter,
     repairs.NumberLetters: requeues.number_letters,
+    repairs.KeepLetter: requeues.keep_letter,
 }

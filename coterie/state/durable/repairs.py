@@ -12,7 +12,7 @@ from typing import Annotated, Final, Literal, NamedTuple
 import msgspec
 from msgspec import Meta
 
-from coterie.proto.formats import FORMAT_11, FORMAT_13, FORMAT_14
+from coterie.proto.formats import FORMAT_11, FORMAT_13, FORMAT_14, FORMAT_15
 from coterie.state.declarations import Effect, declare
 from coterie.state.durable.messages import MAX_KEY, Key, Message, Name, Number, SignalData, State, Text, Ticket, TimerChange
 from coterie.state.durable.replies import ActorRecord
@@ -64,6 +64,16 @@ class NumberLetters(NamedTuple):
 
     # This maps the number of each copy on the topic to its `LETTER_ID` header.
     numbers: Annotated[dict[Number, Text], Meta(max_length=MAX_STEP)]
+
+
+@declare("keep_letter", since=FORMAT_15, role=Role.NODE, effect=Effect.MAINTAINS)
+class KeepLetter(NamedTuple):
+    """Open the letter of a topic function. Returns Done, or nothing for a known copy."""
+
+    function: Name
+    number: Number  # The number of the letter's copy on the topic.
+    data: bytes
+    headers: dict[str, str]  # The headers of that copy, with `KEPT_ON`.
 
 
 @declare("retry_actor", since=FORMAT_11, role=Role.NODE, effect=Effect.MAINTAINS)

@@ -1,10 +1,11 @@
-"""The rules that close the dead letters of actors. Pure code.
+"""The rules that close the dead letters of actors and topic functions. Pure code.
 
 One command both closes a letter and sends its message, so neither a crash nor a repeat can send it twice.
 """
 
 from __future__ import annotations
 
+import heapq
 import re
 from collections import Counter
 from fnmatch import fnmatchcase
@@ -15,18 +16,41 @@ from coterie.proto.record_batch import IDENTITY_HEADER, TIMER_HEADER
 from coterie.state.commands import Declined, Done, Refused, Result, Stepped
 from coterie.state.durable.asks import Party
 from coterie.state.durable.commands import SendMail
-from coterie.state.durable.letters import EARLIER, Fate, Letter, place_of, without_sender
+from coterie.state.durable.letters import EARLIER, Fate, Letter, first_letters, place_of, without_sender
 from coterie.state.durable.messages import ID_MARGIN, ID_TIME, MAILBOX, Mail, Output, Tick, cron_in, ticket_of
 from coterie.state.durable.outputs import is_topic
-from coterie.state.durable.repairs import ChangeLetters, NumberLetters, RequeueLetter
+from coterie.state.durable.repairs import ChangeLetters, KeepLetter, NumberLetters, RequeueLetter
 from coterie.state.durable.replies import unknown_actor
 from coterie.state.durable.table import ActorTable
 
 
+def owns_letters(table: ActorTable, name: str) -> bool:
+    """Return whether a name is that of an actor, or of a function that has had letters."""
+    return name in table or name in table.function_letters
+
+
+def page_of_letters(table: ActorTable, name: str, after: int, through: int, most: int) -> tuple[list[Letter], int | None]:
+    """Return the oldest letters in a range of ids, and the next `after`, if any.
+
+    A name has both kinds of letters if a class has replaced a function.
+    """
+    of_actor = table.open_letters.between(name, after, through) if name in table else ()
+    of_function = table.function_letters.between(name, after, through)
+    letters, is_full = first_letters(heapq.merge(of_actor, of_function, key=lambda letter: letter.id), most)
+    return letters, letters[-1].id if is_full else None
+
+
+def keep_letter(table: ActorTable, command: KeepLetter, index: int) -> Result:
+    # The leader can't refuse a record of the outbox, so a letter that could not be requeued must not be opened.
+    if not is_topic(command.headers.get(PREFIX + "topic", "")):
+        return Refused(f"letter={command.number} names no topic")
+    return table.function_letters.keep(command, index)
+
+
 def change_letters(table: ActorTable, command: ChangeLetters, index: int) -> Result:
-    if command.actor not in table:
+    if not owns_letters(table, command.actor):
         return Refused(unknown_actor(command.actor))
-    letters, after = table.open_letters.page(command.actor, command.after, command.through, command.most)
+    letters, after = page_of_letters(table, command.actor, command.after, command.through, command.most)
     counts: Counter[str] = Counter()
     notice = ""
     for letter in letters:
@@ -41,7 +65,8 @@ def change_letters(table: ActorTable, command: ChangeLetters, index: int) -> Res
         else:
             fate = _requeue(table, letter, afresh=command.action == "afresh")
         counts[fate.name.lower()] += 1
-    table.journals.expire(command.actor)
+    if command.actor in table:
+        table.journals.expire(command.actor)
     return Stepped(dict(counts), after, notice)
 
 
@@ -49,7 +74,7 @@ def requeue_letter(table: ActorTable, command: RequeueLetter, index: int) -> Res
     number = command.number
     if (letter := _letter_of(table, command)) is None:
         return Refused(f"letter={number}: no actor has an open letter with this number; see `coterie dead-letters`")
-    before = table.open_letters.fate_of(letter.id)
+    before = Fate.OPEN if table.function_letters.has(letter) else table.open_letters.fate_of(letter.id)
     if before is Fate.ERASED:
         return Refused(f"letter={number}: an operator has erased its key; send a new message if needed")
     if before in (Fate.REQUEUED, Fate.OUTDATED):
@@ -80,6 +105,8 @@ def _letter_of(table: ActorTable, command: RequeueLetter) -> Letter | None:
     if (place := place_of(command.number, command.headers)) is None:
         return None
     name, letter_id = place
+    if (of_function := table.function_letters.of_copy(letter_id)) is not None:
+        return of_function
     # A copy from format 13 may name a sender that has been erased since.
     headers = without_sender(command.headers) if table.format >= FORMAT_14 else command.headers
     letter = table.open_letters.find(name, letter_id) or Letter(letter_id, name, 0.0, command.data, headers)
@@ -102,7 +129,14 @@ def _discard(table: ActorTable, letter: Letter, erases: bool) -> Fate:
     if (identity := letter.identity) is not None and identity.is_kept:
         (table.journals.forget if erases else table.journals.dismiss)(Party(letter.actor, letter.key), identity)
     fate = Fate.ERASED if erases else Fate.DISMISSED
-    table.open_letters.close(letter.actor, letter.id, fate)
+    return _close(table, letter, fate)
+
+
+def _close(table: ActorTable, letter: Letter, fate: Fate) -> Fate:
+    if table.function_letters.has(letter):
+        table.function_letters.close(letter, fate)
+    else:
+        table.open_letters.close(letter.actor, letter.id, fate)
     return fate
 
 
@@ -143,8 +177,7 @@ def _requeue(table: ActorTable, letter: Letter, afresh: bool, limits: SendMail |
             # the tick must then be dropped.
             headers[TIMER_HEADER] = str(current)
         elif not has_begun:
-            table.open_letters.close(letter.actor, letter.id, Fate.OUTDATED)
-            return Fate.OUTDATED
+            return _close(table, letter, Fate.OUTDATED)
     if identity is not None and afresh:
         table.journals.forget(party, identity)
         headers[IDENTITY_HEADER] = str(identity._replace(is_kept=False))
@@ -163,5 +196,4 @@ def _requeue(table: ActorTable, letter: Letter, afresh: bool, limits: SendMail |
             table.check_repeat(receiver, mail)
         elif not table.append(receiver, letter.key, mail, limits=limits):
             return table.open_letters.fate_of(letter.id)
-    table.open_letters.close(letter.actor, letter.id, Fate.REQUEUED)
-    return Fate.REQUEUED
+    return _close(table, letter, Fate.REQUEUED)

@@ -31,6 +31,7 @@ from coterie.state.durable.commands import (
     SendMail,
 )
 from coterie.state.durable.followed import Followed
+from coterie.state.durable.function_letters import FunctionLetters
 from coterie.state.durable.grants import Clock, KeysGranted
 from coterie.state.durable.history import Histories, as_recorded, call_id
 from coterie.state.durable.journal_values import Notes
@@ -119,6 +120,7 @@ class ActorTable(dict[str, ActorRecord]):
         self.waits = NodeWaits(tables, self, reach)
         self.histories = Histories(tables, self.journals, self.asks, self.clock)
         self.open_letters = OpenLetters(tables, self, self.clock)
+        self.function_letters = FunctionLetters(tables, self.open_letters, self.clock)
         self.keyed: dict[str, Keys] = {}  # This has the classes with keys, by name. Such a class leaves its own mailbox and state empty.
         self.timers: dict[str, Timers] = {}
         self.calls: dict[str, Calls] = {}

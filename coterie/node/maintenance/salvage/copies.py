@@ -48,6 +48,10 @@ class Copies(Part):
                 actor = actors.get(kind.actor_in(prefix), "")
                 self._losses.append(Loss(kind.salvage.title, actor, "", f"rows are lost: {count - len(table)}"))
         yield from self._index_histories()
+        letters = self._state.actors.function_letters
+        for _, body in self._old.rows(letters.rows.prefix):
+            letters.index(letters.rows.kind.decode(body))
+            yield
         yield from self._mend_ids()
 
     def _mend_ids(self) -> Iterator[None]:

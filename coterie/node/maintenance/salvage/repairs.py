@@ -15,9 +15,10 @@ from coterie.node.maintenance.salvage.part import Remains
 from coterie.node.maintenance.salvage.waits import intact_waits
 from coterie.state.commands import Command
 from coterie.state.durable.commands import Checkpoint, FireTimers, FireWaits, KeyCommits
+from coterie.state.durable.function_letters import FUNCTION_LETTERS, ORIGINS
 from coterie.state.durable.journal_entries import ENTRIES, JOURNALS
 from coterie.state.durable.key_tables import HEADS, MAIL
-from coterie.state.durable.letters import place_of
+from coterie.state.durable.letters import earlier_id, place_of
 from coterie.state.durable.mailbox import NAMED_MAIL
 from coterie.state.durable.messages import NO_STATE
 from coterie.state.durable.outputs import OUTBOX
@@ -29,6 +30,7 @@ from coterie.state.durable.repairs import (
     CorrectState,
     EraseTraces,
     ImportKeys,
+    KeepLetter,
     RequeueLetter,
     RetryActor,
     SignalMessage,
@@ -79,6 +81,10 @@ class LaterRepairs:
 
     def _is_doubtful(self, command: Command) -> bool:
         match command:
+            case ChangeLetters() | RequeueLetter() | KeepLetter() if self._missing(FUNCTION_LETTERS.letter):
+                return True
+            case KeepLetter():  # These rows decide whether the letter takes an id.
+                return self._missing(ORIGINS.letter) > 0 or self._letters.lacks_fate(earlier_id(command.number, command.headers))
             case ChangeLetters():
                 sends = command.action in ("requeue", "afresh")
                 return command.actor in self._letters.lost or (sends and self._has_lost(command.actor, *_OF_REQUEUE))

@@ -27,7 +27,7 @@ COMMANDS_OF_NODES = (
     "advance_tasks begin_term expire expire_leases expire_lock expire_many expire_stored number_letters requeue_letter sent_outbox set_limits set_task_policy "
     "expire_rows fire_timers recall_keys review_actors skip_missed_runs skip_revisions skip_to upgrade_tasks "
     "change_letters retry_actor skip_message pause_actor correct_state import_keys erase_traces erase_mentions stage_rows erase_rows accept_path "
-    "discard_import fire_waits trim_rows"
+    "keep_letter discard_import fire_waits trim_rows"
 )
 
 
