@@ -632,7 +632,8 @@ class DeadLetter:
         key: For a message to an actor with keys, its key.
         method: The method of an actor that the message calls, or else the class of an actor's message.
         arguments: Those of that method, as text such as `cents=500`. None if the message calls no method.
-        fate: For an actor's letter: "open", "dismissed", "requeued", "outdated" (its timer was replaced), or "unkept" (only the topic has it).
+        fate: For the letter of an actor, or of a record that doesn't fit its function: "open", "dismissed", "requeued",
+            "outdated" (its timer was replaced), or "unkept" (only the topic has it).
     """
 
     letter: int

@@ -367,7 +367,7 @@ def _delete_in_files(directory: Path, buffer_path: Path | None, name: str, no_no
 @target_options("15s")
 @OUTPUT
 def letters(target: Target, name: str, key: str | None, method: str | None, limit: int, output: str | None) -> None:
-    """List the open dead letters of an actor, oldest first."""
+    """List the open dead letters of an actor or a topic function, oldest first."""
     from coterie.node.operations import actor_calls
 
     answer = _run(target, name, actor_calls.letters(key, method, 0, limit), "pages read")
@@ -383,7 +383,7 @@ def letters(target: Target, name: str, key: str | None, method: str | None, limi
 @target_options("15s")
 @OUTPUT
 def requeue(target: Target, name: str, key: str | None, method: str | None, afresh: bool, output: str | None) -> None:
-    """Requeue the open dead letters of an actor, oldest first.
+    """Requeue the open dead letters of an actor or a topic function, oldest first.
 
     You can interrupt and repeat this, since no letter is requeued twice. Exit code 1: some letters stay open.
     """
@@ -406,7 +406,7 @@ def requeue(target: Target, name: str, key: str | None, method: str | None, afre
 @target_options("15s")
 @OUTPUT
 def dismiss(target: Target, name: str, key: str | None, method: str | None, output: str | None) -> None:
-    """Close the open dead letters of an actor, which ends their warning.
+    """Close the open letters of an actor or a topic function, and their warning.
 
     They stay in `coterie dead-letters` until retention removes them. You can interrupt and repeat this.
     """

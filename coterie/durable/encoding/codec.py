@@ -13,16 +13,12 @@ from coterie.sdk import payloads
 from coterie.sdk.payloads import renames
 from coterie.sdk.payloads.exact import ExactCodec
 from coterie.sdk.payloads.exact.differences import Differences
-from coterie.sdk.payloads.exact.tags import lost_paths
 from coterie.sdk.payloads.numbering import BY_CLASS, NO_PATHS, numbering_at
-from coterie.sdk.payloads.reading import read_json
-from coterie.sdk.payloads.record_classes import BINARY, BYTES, holds, label_of, names_taken_by, other_class
+from coterie.sdk.payloads.record_classes import BINARY, BYTES, SCALARS, Member, holds, label_of, names_taken_by, only_fitting, other_class
 from coterie.sdk.payloads.shapes import Shape, has_fields
 from coterie.sdk.payloads.unset import mark_unset
-from coterie.sdk.payloads.writing import write
 from coterie.state.durable.messages import MAX_DATA, label_in
 
-_SCALARS: Final = (bool, int, float, str)
 # This text replaces the class name of a reply that only has the form with type tags. A caller of 0.6.0 quotes the text in its error.
 _ONLY_EXACT: Final = "a reply of coterie 0.7.0"
 ANY_JSON: Final = payloads.decoder()
@@ -64,27 +60,6 @@ def _exact_codec(shape: Shape) -> ExactCodec:
     return ExactCodec(shape.hint, "message")
 
 
-class _Member:
-    """One type of a union. A type that only timers send needs no JSON form."""
-
-    def __init__(self, shape: Shape) -> None:
-        self.shape = shape
-        # `decode` and `encode` replace themselves on first use, because a model may name classes that are defined later.
-        self.decode: Callable[[bytes], object] = self._first_decode
-        self.encode: Callable[[object], bytes] = self._first_encode
-
-    def _first_decode(self, data: bytes) -> object:
-        try:
-            self.decode = payloads.decoder(self.shape.hint or type(None))
-        except InvalidRequest as error:
-            raise UndecodablePayload(str(error)) from None
-        return self.decode(data)
-
-    def _first_encode(self, value: object) -> bytes:
-        self.encode = payloads.encoder(self.shape.hint or type(None))
-        return self.encode(value)
-
-
 class Classes:
     """The types that an annotation lists. `Any` lists none. Raises InvalidRequest.
 
@@ -99,8 +74,8 @@ class Classes:
         # The exact codec is created on first use, which can raise `InvalidRequest`.
         self._exact = cache(partial(ExactCodec, hint, "reply", MAX_DATA))
         self._shape = shape = Shape(hint)
-        self._members = [] if shape.cls is object else [_Member(each) for each in shape.members]
-        self._by_name: dict[str, list[_Member]] = {}
+        self._members = [] if shape.cls is object else [Member(each) for each in shape.members]
+        self._by_name: dict[str, list[Member]] = {}
         for member in self._members:
             for name in names_taken_by(member.shape):
                 same = self._by_name.setdefault(name, [])
@@ -155,14 +130,14 @@ class Classes:
         # A mailbox message without a class name is plain data, such as a dict or a number, so the plain types are tried first.
         if not name and not from_topic and "" in self._by_name:
             try:
-                return self._only_fitting(self._by_name[""], data)
+                return only_fitting(self._by_name[""], self, data)
             except UndecodablePayload:  # This path avoids `contextlib.suppress`, which takes longer than the decoding.
                 pass
         if not name:
-            return self._only_fitting([each for each in self._members if from_topic or each.shape.cls is not bytes], data)
+            return only_fitting([each for each in self._members if from_topic or each.shape.cls is not bytes], self, data)
         if not (members := self._taking(name)):
             raise other_class(name, self._method, self)
-        return self._only_fitting(members, data)
+        return only_fitting(members, self, data)
 
     def unknown_fields(self, data: bytes, headers: dict[str, str] | None, value: object) -> tuple[str, ...]:
         """Name the fields that decoding has dropped on the way to `value`."""
@@ -174,27 +149,10 @@ class Classes:
         named = self._taking(name) if name else []
         return named[0].shape if len(named) == 1 else self._shape
 
-    def _taking(self, name: str) -> list[_Member]:
+    def _taking(self, name: str) -> list[Member]:
         if name.startswith("["):
             return [member for member in self._by_name.get("", ()) if holds(member.shape, name)]
         return self._by_name.get(name, [])
-
-    def _only_fitting(self, members: list[_Member], data: bytes) -> object:
-        if len(members) == 1:
-            return members[0].decode(data)
-        values = []
-        for member in members:
-            with contextlib.suppress(UndecodablePayload):
-                values.append(member.decode(data))
-        # A class that would drop fields of the data is ruled out. Otherwise a class without fields would fit everything.
-        if sum(has_fields(member.shape.cls) for member in members) > 1:
-            values = [value for value in values if not (has_fields(type(value)) and lost_paths(data, write(value)))]
-        # If several scalar types fit, the type in the JSON decides, since JSON tells 1 from 1.0.
-        if len(values) > 1 and all(type(value) in _SCALARS for value in values):
-            values = [value for value in values if type(value) is type(read_json(data))][:1]
-        if not values or any(value != values[0] for value in values[1:]):
-            raise UndecodablePayload(f"it has no class, and fits {len(values) or 'none'} of the types {self}; send an instance of one")
-        return values[0]
 
     def check_replies(self) -> None:
         """Raise InvalidRequest if one of the types has no JSON form."""
@@ -206,7 +164,7 @@ class Classes:
 
         Raises InvalidRequest or PayloadTooLarge.
         """
-        if not self._members or value is None or type(value) in (*_SCALARS, *BINARY):
+        if not self._members or value is None or type(value) in (*SCALARS, *BINARY):
             return self._released_reply(value)
         try:
             released = self._released_reply(value)

@@ -120,12 +120,12 @@ def test_a_publisher_is_refused_and_a_function_keeps_its_records_as_letters(clus
     got = queue.SimpleQueue()
     cluster.on("parcels", each="node", name="new", type=new.Parcel)(lambda parcel: got.put(parcel.status))
     assert cluster.publish("parcels", old.paid).seq == 2
-    (letter,) = eventually(lambda: cluster.dead_letters("parcels").letters)
+    (waiting,) = eventually(lambda: [row for row in cluster.status().failing if row.topic == "parcels"])
     assert got.empty()
 
-    accept(cluster, letter.reason)
-    cluster.requeue(letter.letter)
+    accept(cluster, waiting.error)
     assert got.get(timeout=TIMEOUT) is new.Status.HELD
+    assert not cluster.dead_letters("parcels").letters
 
 
 def test_a_task_waits_for_a_process_with_its_numbers(cluster, caplog):
@@ -325,7 +325,7 @@ def test_a_restart_keeps_the_record_and_coroutines_are_refused(tmp_path):
             for call in (*calls, second.publish("parcels", new.paid), order.tell(new.Order.mark, new.Status.PAID), order.state()):
                 with refused():
                     await call
-            await asyncio.to_thread(eventually, lambda: asyncio.run(second.dead_letters("parcels")).letters)
+            await asyncio.to_thread(eventually, lambda: asyncio.run(second.status()).failing)
 
     asyncio.run(second_deploy())
 

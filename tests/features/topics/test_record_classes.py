@@ -118,11 +118,13 @@ def test_the_class_survives_a_dead_letter(watched: tuple[Cluster, Watcher]) -> N
 
 @dataclass
 class Remark:
+    __former_names__: ClassVar = ("Note",)
     words: str = ""  # A Note calls this field `text`.
 
 
 @dataclass
 class MendedRemark:
+    __former_names__: ClassVar = ("Note",)
     __former_fields__: ClassVar = {"text": "words"}
     words: str = ""
 

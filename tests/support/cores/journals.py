@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from coterie.actors.handler_messages import FOR_HANDLER, REQUEUED
-from coterie.proto.dead_letter import letter_headers
+from coterie.proto.dead_letter import LETTER_ID, letter_headers
 from coterie.proto.record_batch import CLASS_HEADER, IDENTITY_HEADER, KEY_HEADER
 from coterie.state.commands import Acquire
 from coterie.state.durable.asks import Party
 from coterie.state.durable.commands import Checkpoint, RegisterActor, SendMail, SentOutbox
 from coterie.state.durable.journal_values import Notes, Step
+from coterie.state.durable.letters import KEPT_ON
 from coterie.state.durable.messages import MAILBOX, Ask, Identity, Mail, Output
+from coterie.state.durable.repairs import KeepLetter
 from coterie.state.tables import text_key
 from tests.support.cores.keys import Carts
 
@@ -93,3 +95,9 @@ def left_in(actors) -> list[object]:
     tables = [*actors.journals.all_tables(), *actors.asks.kept.values()]
     assert all(len(table) == len(list(table)) for table in tables)
     return [*actors.asks.open, *(row for table in tables for row in table), *(place for each in actors.values() for place in each.begun)]
+
+
+def function_letter(number: int, seq: int = 0, name: str = "book", kept_on: str = "letters") -> KeepLetter:
+    """Return the command for a topic function's letter about a record of "orders"."""
+    failure = letter_headers("orders", seq or number, 1, 0.0, "n1", 1, "it doesn't fit")
+    return KeepLetter(name, number, b"record", failure | {FOR_HANDLER: name, LETTER_ID: f"0 {name}", KEPT_ON: kept_on})

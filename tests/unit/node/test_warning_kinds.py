@@ -29,6 +29,7 @@ ABOUT_WORK = (
     "store_",
     "limit_",
     "actor_",
+    "function_letters",
     "more_of_work",
     "archive_differs",
     "too_many_failed_tasks",

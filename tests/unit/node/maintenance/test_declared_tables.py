@@ -21,6 +21,7 @@ from coterie.state.commands import Counted, Done
 from coterie.state.durable import repairs
 from coterie.state.durable.asks import Party
 from coterie.state.durable.commands import BEGIN_FORMAT, DeleteActor, FireTimers, RegisterActor
+from coterie.state.durable.function_letters import FUNCTION_LETTERS
 from coterie.state.durable.journal_entries import ORPHANS
 from coterie.state.durable.journal_values import EventKind, NodeWait, Notes, Run
 from coterie.state.durable.keys import DELETE_STEP
@@ -29,7 +30,7 @@ from coterie.state.durable.row_values import RowChanges
 from coterie.state.state import SharedState
 from coterie.state.table_kinds import KINDS, REBUILT, Copied, Kind, Scope, kind_at
 from coterie.state.tables import Tables, number_key, pack, text_key
-from tests.support.cores.journals import ADA, BOB, TILL, Calls, mail_for
+from tests.support.cores.journals import ADA, BOB, TILL, Calls, function_letter, mail_for
 from tests.support.cores.keys import Carts
 from tests.support.cores.salvaging import LATER, History, damage, remove, salvaged, state_in
 from tests.support.cores.stored import rows
@@ -110,6 +111,7 @@ class EveryTable(History):
         calls = Calls(carts)
         self.do(BEGIN_FORMAT[NEWEST_FORMAT]())
         self._make_letters(calls)
+        self.do(function_letter(3))
         # An ask from outside any message has no journal.
         calls.commit(TILL, asks=(Ask(text_key("price"), "", 0, b"", "cart", mail_for(BOB)),))
         calls.reply(BOB)
@@ -149,6 +151,22 @@ def test_a_salvage_forgets_no_table_that_it_must_rebuild(tmp_path):
     assert rows(new, "buffer", "rows 0") == rows(path, "buffer", "rows 0")
     kept = {kind_at(key) for key, _ in rows(new, "buffer", "rows 0")}
     assert [kind.letter for kind in KINDS.values() if kind.salvage is REBUILT and kind not in kept] == [ORPHANS.letter]
+
+
+class TwoLetters(History):
+    def before_commit(self):
+        self.do(BEGIN_FORMAT[NEWEST_FORMAT](), function_letter(1)._replace(data=b"damaged"), function_letter(2))
+
+
+def test_a_salvage_counts_only_the_intact_letters_of_a_function(tmp_path):
+    path = TwoLetters().store(tmp_path / "n1")
+    assert damage_in(path) == []
+    damage(path, FUNCTION_LETTERS.letter, b"damaged")
+    new, losses = salvaged(path)
+    assert losses == [Loss("letters of topic functions", "", "", "rows are lost: 1")]
+    with state_in(new) as state:
+        letters = state.actors.function_letters
+        assert (letters.totals_of("book").open, [each.number for each in letters.latest("letters", 9)]) == (1, [2])
 
 
 def test_a_snapshot_has_a_declared_table_wherever_its_rows_are(tmp_path, notes):
