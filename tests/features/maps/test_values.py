@@ -78,11 +78,13 @@ class Envelope:
 
 @dataclass
 class Charge:
+    __former_names__ = ("Envelope",)
     body: Card
 
 
 @dataclass
 class GoldCharge:
+    __former_names__ = ("Charge",)
     body: GoldCard
     note: str = ""
 

@@ -188,10 +188,10 @@ def test_an_undefined_type_stops_only_its_own_function(caplog: pytest.LogCapture
         got.append(value)
 
     with in_memory(cluster), cluster:
-        cluster.publish("t", 1, acks="all")
-        (letter,) = eventually(lambda: cluster.dead_letters("t").letters)
+        cluster.publish("t", 1)
+        (waiting,) = eventually(lambda: got and cluster.status().failing)
     assert got == [1]
-    assert "receive, parameter 'value': name 'Missing' is not defined; define or import" in letter.reason
+    assert "receive, parameter 'value': name 'Missing' is not defined; define or import" in waiting.error
     eventually(lambda: any("'Missing' is not defined; define or import" in text for text in caplog.messages))
 
 
