@@ -143,10 +143,11 @@ def test_accepted_work_may_use_half_of_the_disk_reserve(tmp_path):
 def test_a_view_that_never_had_a_quorum_is_infinitely_old(tmp_path):
     with LocalCluster(directory=tmp_path) as cluster:
         cluster["n1"].map("blocked").put("mallory", True)
-        for name in ("n2", "n3", "n1"):
+        for name in ("n2", "n3"):
             cluster.kill(name)
+        cluster.stop("n1")  # A killed node might not have stored any map yet, and its view would raise.
         view = cluster._start("n1").map("blocked").view  # `restart` would wait for a quorum
-        assert view.age == math.inf
+        assert (view.age, dict(view)) == (math.inf, {"mallory": True})
         cluster.restart("n2")
         eventually(lambda: view.age == 0)
         assert dict(view) == {"mallory": True}

@@ -20,7 +20,7 @@ from coterie.sdk.shared.lock_requests import LockRequests
 from coterie.sdk.shared.map_copy import MapCopy
 from coterie.state.commands import NOTHING
 from coterie.state.commits import Commit
-from coterie.state.expiry import Elapsed
+from coterie.state.expiry import Elapsed, Timers
 from coterie.state.leases import LeaderLeases, NodeLease
 from coterie.state.processes import Processes
 from coterie.state.state import SharedState
@@ -118,7 +118,7 @@ def key_ages_before_it_is_written() -> Patch:
 
 def ttl_restarts_with_each_leader() -> Patch:
     """A new leader times all keys from the start of its term."""
-    return Elapsed, "age", lambda self, revision: None
+    return Timers, "_inherited_end", lambda self, revision, ttl, deadline=None: self._began + ttl
 
 
 def late_caller_keeps_its_place() -> Patch:

@@ -66,6 +66,7 @@ class Truth:
         self._protected: set[tuple[str, int]] = set()  # the grants of this cluster that no operator has broken
         self._stored_until: dict[tuple[str, str], float] = {}  # the earliest expiry of each entry of a store
         self._keys: dict[str, KeyChanged] = {}
+        self._ends: dict[bytes, float] = {}  # This dict says when the ttl of each value of the map ends.
         self._revisions, self._times, self._contents = [0], [0.0], [dict[str, bytes]()]  # of each version of the map
 
     # -- commits ------------------------------------------------------------------------------------------------------------------
@@ -135,6 +136,7 @@ class Truth:
         now = self._kernel.now
         if change.value is not None:
             self._written.setdefault(change.value, now)
+            self._ends[change.value] = self._written[change.value] + (change.ttl or math.inf)
             self._keys[change.key] = change
         elif change.expired:
             put = self._keys[change.key]
@@ -228,7 +230,9 @@ class Truth:
         if view.revision < copy.shown:
             kernel.fail(f"view: {process.id} goes back from revision {copy.shown} to {view.revision}")
         copy.shown, following = view.revision, bisect_right(self._revisions, view.revision)
-        if view._values != self._contents[following - 1]:
+        # A snapshot leaves out the keys whose time has passed, even if no leader has removed them yet.
+        content = self._contents[following - 1]
+        if view._values != {key: value for key, value in content.items() if key in view._values or kernel.now <= self._ends[value]}:
             kernel.fail(f"view: {process.id} shows {view._values} at revision {view.revision}, not {self._contents[following - 1]}")
         if following < len(self._times):
             stale = kernel.now - self._times[following]
