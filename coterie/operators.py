@@ -157,7 +157,7 @@ class ActorOperator(_Operator):
     ) -> Document:
         """Give a JSON value to a message's `wait_for`. A repeat is safe.
 
-        The answer has the `outcome`: "stored", "too_late" or "unknown". See `ActorAddress.signal`.
+        The answer has the `outcome`: "stored", "conflict", "too_late" or "unknown". See `ActorAddress.signal`.
 
         Args:
             message_id: The id with which it was sent.

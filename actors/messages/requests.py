@@ -359,6 +359,7 @@ class RegisterHandler(Request[bool]):
             a tell, a timer or a record that has begun no step or ask becomes a dead letter after `Config.repl_attempts` attempts.
             So does every record with `each="process"`.
         unfit: "letter" makes a dead letter of a message that the actor can't take, unless that has begun a step or an ask.
+            It also drops a signal's value that doesn't fit its type.
             With "wait", such a message is retried like any other, so it waits for a deploy, and blocks later ones.
             None: "wait" for a class, and "letter" for a running actor.
         concurrency: With `each="key"`, how many calls run at a time in this process. None: 16 threads, or 1,000 coroutines.

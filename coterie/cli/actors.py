@@ -567,7 +567,8 @@ def send_signal(
     """Give a value to the wait_for of a message.
 
     SIGNAL is the name that the code gives to self.node.wait_for. VALUE is JSON. A repeat is safe.
-    Exit code 1: it is too late, or the message is unknown.
+    It replaces a value that doesn't fit its type.
+    Exit code 1: the signal has another value, it is too late, or the message is unknown.
     """
     from coterie.node.operations import actor_calls
     from coterie.transport.json_text import compact_json
@@ -580,8 +581,9 @@ def send_signal(
         raise click.UsageError(f"the value is not JSON: {error}; give a value such as true, 7 or '\"text\"'") from None
     answer = _run(target, name, actor_calls.signal(signal, data, key, message_id, message))
     outcomes = {
-        "stored": "the signal is stored; the call drops a value that doesn't fit its type",
-        "too_late": "it is too late, since the message has ended, or has gone on with another value",
+        "stored": "the signal is stored",
+        "conflict": "the message already has another value of this signal; only a value that doesn't fit its type can be replaced",
+        "too_late": "it is too late, since the message has ended",
         "unknown": "the message is unknown",
     }
     print_result(answer, f"{name}: {outcomes[answer['outcome']]}", output)

@@ -40,7 +40,7 @@ from coterie.actors.runtime.futures import succeeded
 from coterie.proto import warning_kinds
 from coterie.proto.command import STATE_TOPIC, UnknownCommand, decode_command
 from coterie.proto.errors import WireError
-from coterie.proto.formats import FORMAT_14, NEWEST_FORMAT, OLDEST_PEER
+from coterie.proto.formats import FORMAT_14, FORMAT_15, NEWEST_FORMAT, OLDEST_PEER
 from coterie.proto.packing import pack
 from coterie.proto.record_batch import Record
 from coterie.proto.status_warnings import StatusWarning
@@ -54,6 +54,7 @@ from coterie.state.durable import node as actor_node
 from coterie.state.durable import reports as actor_reports
 from coterie.state.durable.commands import FireTimers
 from coterie.state.durable.messages import KEYS
+from coterie.state.durable.repairs import SignalMessage
 from coterie.state.formats import FormatGate
 from coterie.state.jobs import reports as job_reports
 from coterie.state.leading import DELAY, Leading
@@ -102,7 +103,7 @@ RELEASING: Final = frozenset({"release", "break_lock", "expire_lock"})  # they r
 TABLE_OPS: Final = frozenset(
     {*TASK_OPS, *STORE_OPS, *ACTOR_OPS, "end_process", "expire_leases", *RELEASING}
 )  # the commands that may read the disk
-PORTABLE_OPS: Final = frozenset({"enqueue", "end_attempt", *STORE_OPS})  # see `Request.is_portable`
+PORTABLE_OPS: Final = frozenset({"enqueue", "end_attempt", "signal_message", *STORE_OPS})  # see `Request.is_portable`
 MAY_FREE: Final = ops_with(Effect.COMMITS) | {"acquire"}  # see `StateCommand.frees`
 TABLE_READS: Final = queries.OF_TABLES.union(store_node.QUERIES, actor_node.QUERIES)
 CONSISTENCIES: Final = ("linearizable", "lease", "local")  # a read for `lease` gets the stronger guarantee
@@ -323,6 +324,8 @@ class StateCore:
                 self._check_not_odd()
             if self.uncommitted and not request.continues and not request.ops.isdisjoint(ADDING):
                 raise Overloaded(f"{self._node} takes no new work, and nothing was changed: {self.uncommitted}")
+        if request.ops == {"signal_message"} and not self._format.lets_pass(FORMAT_15):
+            request.commands = [_without_digest(*each) for each in request.commands]  # A signal must not wait for an upgrade.
         if self.state.format < NEWEST_FORMAT and self._must_wait(request):
             self._format.hold(message, reply, _format_needed(request), check_timeout(message.timeout, self._timeout))
         else:
@@ -610,12 +613,23 @@ def _request(message: StateCommand, reply: LightFuture) -> Request:
     request.batch = AppliedBatch if batch else None
     request.moves = message.moves
     claims_group = request.ops == {"acquire"} and any(GROUP_LOCK.encode() in each for _, each in request.commands)
-    request.continues = message.continues is True or claims_group
+    # A message that the cluster has accepted may time out without its signal.
+    request.continues = message.continues is True or claims_group or request.ops == {"signal_message"}
     request.is_portable = request.continues and not request.moves and request.session is not None and request.ops <= PORTABLE_OPS
     request.growing, request.windowed = request.ops & GROWING, not request.ops.isdisjoint(WINDOWED)
     if message.frees is True:
         request.growing -= MAY_FREE
     return request
+
+
+def _without_digest(op: str, data: bytes) -> tuple[str, bytes]:
+    """Return a signal in the form of format 14."""
+    try:
+        command = decode(op, data)
+    except InvalidRequest, UnknownCommand:
+        return op, data
+    assert isinstance(command, SignalMessage)
+    return encode(command._replace(digest=b""))
 
 
 def _format_needed(request: Request) -> int:

@@ -360,8 +360,8 @@ WAITS = {
     "actors": ("calls of keys", "calls of named actors", "calls in threads", "calls in coroutines", "messages ended"),
     "waits": ("sleeps", "values", "timeouts", "values after a timeout", "races", "gathers", "waits begun again"),
     "leaving": ("calls that left", "calls that stayed", "callers that left", "outcomes while leaving", "asks timed out"),
-    "signals": ("early signals", "double signals", "unfit signals", "late signals", "values dropped"),
-    "answers": ("signals stored", "signals too_late", "signals unknown", "signals of actors", "cancels of actors"),
+    "signals": ("early signals", "double signals", "unfit signals", "late signals", "values dropped", "values replaced"),
+    "answers": ("signals stored", "signals conflict", "signals too_late", "signals unknown", "signals of actors", "cancels of actors"),
     "cancels": ("messages removed", "calls cancelled"),
     "faults": (*ORDERS["faults"], "nodes cut off", "snapshots with open waits"),
 }

@@ -16,7 +16,7 @@ from tests.sim.finding import find
 from tests.sim.programs.check import judged, runs_of
 from tests.sim.programs.grammar import Program, Script
 from tests.sim.programs.waiting_grammar import waiting_programs
-from tests.sim.programs.waiting_world import WaitingWorld
+from tests.sim.programs.waiting_world import REPLACEMENT, WaitingWorld
 from tests.sim.programs.world import Fault
 from tests.sim.state.wait_bugs import BROKEN
 from tests.sim.state.wait_world import run
@@ -37,7 +37,7 @@ PROGRAMS_FOR_BUGS: dict[str, tuple[str, str, Script]] = {
     "leaving_misses_an_outcome": ("asleep", PAYS, ()),
     "due_time_restarts": ("late", 'await nap("a", 0.5)\nawait step("b", "works")', ()),
     "wait_ends_early": ("early", PAYS, ()),
-    "late_signal_counts": ("signal", PAYS, ((99.999, "unfit"), (100.005, 1))),
+    "unfit_value_is_dropped": ("signal", PAYS, ((99.999, "text"),)),
     "timely_signal_is_late": ("signal", PAYS, ((50.0, 1), (50.0, 1))),
     "now_moves_in_a_replay": ("other time", PAYS, ((0.0, 1),)),
     "signals_outlast_their_message": ("rows", PAYS, ((0.0, 1),)),
@@ -67,11 +67,11 @@ def test_a_dropped_value_moves_no_time_that_another_branch_reads() -> None:
 
 
 @pytest.mark.usefixtures("_no_logs")
-def test_an_early_value_behind_an_unfit_one_counts_with_a_timeout_of_zero() -> None:
+def test_a_value_that_replaces_an_early_unfit_one_counts_with_a_timeout_of_zero() -> None:
     program = Program('await expect("a", 0)', False, signals=())
     found = judged(WaitingWorld(program, Fault("signals and crash", 1)).run())
     assert not found.violation, str(found)
-    assert found.world.attempts[-1].waits[0].result == 7
+    assert found.world.attempts[-1].waits[0].result == REPLACEMENT
 
 
 @pytest.mark.ci

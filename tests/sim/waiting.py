@@ -5,14 +5,16 @@ The expected outcome of a wait follows only from the commands in the log.
 
 from __future__ import annotations
 
+import json
 import math
-from collections.abc import Iterable
 from typing import NamedTuple
 
+from coterie.proto.call_digests import call_digest
 from coterie.state.durable.asks import Party
 from coterie.state.durable.journal_entries import journal_key
 from coterie.state.durable.journal_values import Got, NodeWait
 from coterie.state.durable.messages import Identity
+from coterie.state.durable.repairs import SignalMessage, SignalOutcome
 from coterie.state.durable.table import ActorTable
 
 
@@ -41,12 +43,32 @@ class Stored(NamedTuple):
     value: int | str
 
 
-def expected_value(begun: Begun, signals: Iterable[Stored]) -> int | None:
-    """Return the result of a `wait_for`, given the signals of its name in their order."""
-    for at, value in signals:
-        if isinstance(value, int):
-            return value if at.rank < begun.at.rank or at.time < begun.due else None
-    return None
+def signal_for(party: Party, ticket: bytes, name: str, value: int | str) -> SignalMessage:
+    data = json.dumps(value).encode()
+    return SignalMessage(*party, name, data, ticket=ticket, digest=call_digest(data))
+
+
+def take_signal(signals: list[Stored], signal: Stored, answer: str, drops_unfit: bool) -> bool:
+    """Add a signal of a waiting message to those of its name. Returns whether its answer is right."""
+    latest = signals[-1] if signals else None
+    if answer != SignalOutcome.STORED:
+        return answer == SignalOutcome.CONFLICT and latest is not None and latest.value != signal.value
+    if latest is not None and isinstance(latest.value, int):
+        return latest.value == signal.value
+    # A value that replaces an unfit one counts as having arrived with it.
+    signals.append(signal if latest is None or drops_unfit else signal._replace(at=latest.at))
+    return True
+
+
+def expected_value(begun: Begun, signals: list[Stored], drops_unfit: bool) -> int | str | None:
+    """Return the result of a `wait_for`, given the signals of its name in their order.
+
+    The result is an unfit value if the wait must not end.
+    """
+    if not signals or (drops_unfit and isinstance(signals[-1].value, str)):
+        return None
+    at, value = signals[-1]
+    return value if at.rank < begun.at.rank or at.time < begun.due else None
 
 
 def is_away(table: ActorTable, party: Party) -> bool:

@@ -19,8 +19,8 @@ async function signalMessage(body) {
   try { JSON.parse(value) } catch { throw Object.assign(new Error('Nothing was sent: the value is not JSON. Give a value such as true, 7 or "text".'), {status: 400}) }
   const data = btoa(Array.from(new TextEncoder().encode(value), byte => String.fromCharCode(byte)).join(""))
   const {outcome} = JSON.parse(await get("signal-message", {method: "POST", body: JSON.stringify({...request, data}), signal: AbortSignal.timeout(30000)}))
-  return {stored: "The signal is stored. The call drops a value that doesn't fit its type.", unknown: "Nothing was stored: the message no longer waits.",
-    too_late: "Nothing was stored: the call has ended, or has gone on with another value."}[outcome]
+  return {stored: "The signal is stored.", unknown: "Nothing was stored: the message no longer waits.",
+    conflict: "Nothing was stored: the call already has another value of this signal.", too_late: "Nothing was stored: the call has ended."}[outcome]
 }
 
 const signalButton = (actor, key, message, wait) => wait.kind === "wait_for" && message ? action("Signal", "signal-message", {actor, key, message, signal: wait.name}) : null

@@ -1,7 +1,7 @@
 // The views of finished calls: a list with filters, and one call with its timeline.
 
 const OUTCOMES = ["succeeded", "failed", "letter", "skipped", "cancelled", "unfinished", "unknown", "replaced", "imported", "deleted"]
-const toneOf = outcome => ["succeeded", "sent", "answered", "signalled"].includes(outcome) ? "good" : ["failed", "letter", "lost", "timed out", "gave up"].includes(outcome) ? "bad" : "warn"
+const toneOf = outcome => ["succeeded", "sent", "answered", "signalled"].includes(outcome) ? "good" : ["failed", "letter", "lost", "timed out", "gave up", "unfit"].includes(outcome) ? "bad" : "warn"
 const callText = call => call.kind === "operator" ? "An operator's change" : `${call.method ?? "on_receive"}(${cutText(call.arguments) ?? "…"})`
 const effectsKnown = record => record.hasValues && record.changedRows != null
 

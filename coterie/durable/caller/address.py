@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Generic, Literal, Self, Type
 import pykka
 from opentelemetry.context import get_current
 
-from coterie.actors.errors import DeadlineExceeded, InvalidRequest, UndecodablePayload
+from coterie.actors.errors import DeadlineExceeded, InvalidRequest, UndecodablePayload, VersionMismatch
 from coterie.actors.messages.fields import to_seconds
 from coterie.actors.orm.transactions import TRANSACTIONS
 from coterie.actors.replication.publish_checks import check_timeout
@@ -182,7 +182,8 @@ class _Address(Generic[M_contra, R_co, S_co, A_co]):
 
     def _signal_command(self, name: str, value: object, message_id: str | UUID | None) -> SignalMessage:
         ticket = ticket_for("signal", self.name, self.key, self._message_id if message_id is None else message_id)
-        return SignalMessage(self.name, self.key, name, *encode_signal(name, value), ticket)
+        data, cls, digest = encode_signal(name, value)
+        return SignalMessage(self.name, self.key, name, data, cls, ticket, digest=digest)
 
     def _searching(self, command: CancelMessage | SignalMessage, found: list[str], own: Numbers = UNNUMBERED) -> deferred.Steps:
         """Cancel or signal a message, and add the answer to a list."""
@@ -193,8 +194,15 @@ class _Address(Generic[M_contra, R_co, S_co, A_co]):
             yield check
         link = first_call.within(self._timeout, self._link)
         while not found:
-            yield (applied := link.ask(request(command, self._timeout), block=False))
-            match decode_result(applied.get().result):
+            try:
+                yield (applied := link.ask(request(command, self._timeout), block=False))
+                result = applied.get().result
+            except VersionMismatch:
+                if not (isinstance(command, SignalMessage) and command.digest):
+                    raise
+                command = command._replace(digest=b"")  # A node of 0.11.0 compares only the encodings of values.
+                continue
+            match decode_result(result):
                 case Stepped(next=int(after)):
                     command = command._replace(after=after)
                 case Stepped(text=outcome):
@@ -388,8 +396,8 @@ class ActorAddress(_Address[M_contra, R_co, S_co, A_co]):
     def signal(self, name: str, value: object, *, message_id: str | UUID | None = None) -> SignalOutcome:
         """Give a value to a message's `wait_for`, and return when a quorum has it.
 
-        The signal may come before that wait, and stays until the message ends. A repeat is safe. This call waits neither for the method nor
-        for the mailbox, and needs no running instance.
+        The signal may come before that wait, and stays until the message ends. A repeat is safe, and another value answers "conflict",
+        unless it replaces one that doesn't fit. This call waits neither for the method nor for the mailbox, and needs no running instance.
 
         Args:
             value: Anything that a message could be, except None, with up to 64 KiB.

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from functools import lru_cache
+from typing import NamedTuple
 from uuid import UUID
 
 from coterie.actors.errors import InvalidRequest, PayloadTooLarge
 from coterie.actors.messages.fields import as_id
 from coterie.actors.replication.publish_checks import check_name
 from coterie.durable.encoding.codec import Classes, encode_message
+from coterie.proto.call_digests import call_digest
+from coterie.sdk.payloads.meaning import meaning_of_value
 from coterie.state.durable.messages import MAX_SIGNAL, label_in, ticket_of
 
 
@@ -16,11 +19,16 @@ def check_signal_name(name: str) -> str:
     return check_name("the name of a signal", name)
 
 
-def encode_signal(name: str, value: object) -> tuple[bytes, str]:
-    """Return the data and the class of a value.
+class EncodedSignal(NamedTuple):
+    """See `SignalMessage`."""
 
-    Raises InvalidRequest or PayloadTooLarge.
-    """
+    data: bytes = b""
+    cls: str = ""
+    digest: bytes = b""
+
+
+def encode_signal(name: str, value: object) -> EncodedSignal:
+    """Raises InvalidRequest or PayloadTooLarge."""
     check_signal_name(name)
     data, headers = encode_message(value)
     if data.strip() in (b"", b"null"):
@@ -29,7 +37,7 @@ def encode_signal(name: str, value: object) -> tuple[bytes, str]:
         raise PayloadTooLarge(
             f"the signal {name!r} has {len(data):,} bytes, and the limit is {MAX_SIGNAL:,}; keep large data in a database, and send its id"
         )
-    return data, label_in(headers)
+    return EncodedSignal(data, label_in(headers), call_digest(meaning_of_value(value, data)))
 
 
 def ticket_for(verb: str, actor: str, key: str, message_id: str | UUID | None) -> bytes:

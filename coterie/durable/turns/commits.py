@@ -85,6 +85,7 @@ class Batch(msgspec.Struct, eq=False):
         self.notes().steps = [wait.step for wait in self.begun if isinstance(wait, StepStart) and not isinstance(wait, NodeWaitStart)]
         self.notes().waits = [wait.stored_form for wait in self.begun if isinstance(wait, NodeWaitStart)]
         self.notes().meanings = {asked.id: asked.meaning for asked in asks}
+        self.notes().meanings |= {wait.step.id: wait.meaning for wait in self.begun if isinstance(wait, NodeWaitStart) and wait.meaning}
         return tuple(asked.ask for asked in asks)
 
 

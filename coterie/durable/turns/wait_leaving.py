@@ -18,6 +18,7 @@ from coterie.durable.turns.wait_table import Waiter, WaitTable
 from coterie.state.durable.journal_values import (
     Got,
     MarkKind,
+    SignalFit,
 )
 from coterie.state.durable.messages import Identity
 from coterie.state.durable.paths import failure_id
@@ -40,6 +41,7 @@ class LeavingWaits(WaitTable):
         self._failing: Tracked | None = None  # The wait whose unexpected error is the `failure`.
         # The latest wait whose outcome no earlier attempt has got, unless a new wait has begun since.
         self._unused: Tracked | None = None
+        self._unfit: list[SignalFit] = []  # The values of signals that have failed this attempt.
         self.pause: float | None = None
         self.waiting: Got | None = None
 
@@ -101,7 +103,9 @@ class LeavingWaits(WaitTable):
         return [wait.start.entry_id if wait.failure is None and wait.interruption is None else failure_id(wait.id)]
 
     def note_failure(self) -> None:
-        """Let each timeout that has expired begin again, since the attempt has failed."""
+        """Report unfit signals, and let each timeout that has expired begin again."""
+        if self._unfit:  # These commit with the pause, so that the node can end that pause if it already has another value.
+            self._turn.batch().notes().fits += self._unfit
         expired = {each.id for each in self._tracked.values() if each.failure is not None and each.failure[0] is MarkKind.TIMED_OUT}
         if not expired.isdisjoint(self._cursor.left):
             self._store(left={wait: end for wait, end in self._cursor.left.items() if wait not in expired})

@@ -185,6 +185,8 @@ class WaitTable:
         else:
             request = NodeWaitStart(start.wanted) if isinstance(start, NodeWaitStart) else StepStart(start.name)
             request.step = start.step
+        if isinstance(start, NodeWaitStart) and isinstance(request, NodeWaitStart):
+            request.meaning = start.meaning
         request.mark_id = mark_id
         request.is_open = True
         request.join(self)

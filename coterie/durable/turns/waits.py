@@ -33,6 +33,7 @@ from coterie.durable.turns.asks import (
     OrphansCancelled,
     Overtime,
     Settled,
+    SignalJudged,
     SignalUsed,
     StepFailed,
     StepStart,
@@ -61,9 +62,11 @@ from coterie.state.durable.journal_values import (
     MarkKind,
     PathEvent,
     PathNote,
+    SignalFit,
 )
 from coterie.state.durable.messages import Identity, Output, size_of
 from coterie.state.durable.paths import LATE, ORPHANED, failure_id
+from coterie.state.durable.signals import value_key
 
 _METHOD_HAS_ENDED: Final = "the method that made this ask or step has ended"
 
@@ -200,6 +203,8 @@ class Waits(OvertakenWaits):
         if isinstance(start, Asked):
             self._open_asks[start.entry_id] += 1
             self._is_noted &= start.timeout is None
+        if isinstance(start, NodeWaitStart):  # A cancel lands only on a wait without an outcome.
+            start.drops_unfit = self._around.unfit == "letter" or self._must_cancel
         if isinstance(start, StepStart) and start.inputs:
             wait.digests = self._inputs.take(wait.id, start.name, start.inputs)
         if self._cursor.knows(wait.id):
@@ -334,7 +339,7 @@ class Waits(OvertakenWaits):
 
     def _end_for_replay(self) -> None:
         self.must_replay = True
-        self.fail(PathChanged("the call runs again, to check the inputs of its steps"))
+        self.fail(PathChanged("the call runs again, to check the inputs of its steps or the value of a signal"))
 
     def _begin_held(self) -> None:
         if self._has_departure:
@@ -508,12 +513,24 @@ class Waits(OvertakenWaits):
             case MethodEnded():
                 self._has_method_ended = True
                 self._read_last_answers(event)
-            case SignalUsed():
-                self._note_woken()
-                self._recorder.note_used(wait.id, start.name)
+            case SignalUsed() | SignalJudged():
+                self._note_fit(wait, event)
             case Inspected():
                 self._idling.take_work(event.period, event.work)
         self._advance()
+
+    def _note_fit(self, wait: Tracked, event: SignalUsed | SignalJudged) -> None:
+        if isinstance(event, SignalUsed):
+            self._note_woken()
+            self._recorder.note_used(wait.id, wait.start.name)
+            return
+        fit = SignalFit(self._message.topic, self._message.seq, wait.start.entry_id, value_key(event.outcome), event.is_unfit)
+        if event.is_unfit:
+            self._unfit.append(fit)
+            return
+        # Another value may replace this one until the node has this note. So only the next attempt knows which one counts.
+        self._turn.batch().notes().fits.append(fit)
+        self._end_for_replay()
 
     def _read_last_answers(self, event: MethodEnded) -> None:
         """Find out whether the open asks are refused too, if a letter depends on that."""

@@ -5,6 +5,7 @@ HTTP and `ActorOperator` both send an `Operate`, so they share the checks and th
 
 from __future__ import annotations
 
+import json
 import re
 import time
 from collections import Counter
@@ -31,8 +32,10 @@ from coterie.node.operations.audit import log_act
 from coterie.node.operations.key_import import import_document, import_request
 from coterie.node.operations.shown_rows import bound_in, rows_document
 from coterie.node.operations.state_api import revision_of
+from coterie.proto.call_digests import call_digest
 from coterie.proto.packing import pack
 from coterie.proto.untrusted import decode_base64, dump_json, shown
+from coterie.sdk.payloads.meaning import meaning_of_value
 from coterie.state.codec import decode_result
 from coterie.state.commands import Command, Refused, Stepped
 from coterie.state.durable import call_queries, history_queries, path_queries, row_queries, wait_queries
@@ -495,11 +498,12 @@ def _signal(node: Node, document: Document) -> Procedure[Document]:
     name = check_name("signal", fields.get("signal"))
     try:
         data = compact_json(optional(fields, "data", decode_base64) or b"")
+        digest = call_digest(meaning_of_value(json.loads(data), data))
     except ValueError as error:
         raise InvalidRequest(f"data is not JSON: {error}; give the JSON of the signal's value in base64") from None
     if len(data) > MAX_SIGNAL:
         raise PayloadTooLarge(f"the value has {len(data):,} bytes, and the limit is {MAX_SIGNAL:,}; send an id in place of the data")
-    return _reach_message(node, fields, SignalMessage(name_of(fields), key_of(fields), name, data))
+    return _reach_message(node, fields, SignalMessage(name_of(fields), key_of(fields), name, data, digest=digest))
 
 
 def _reach_message[Search: (CancelMessage, SignalMessage)](node: Node, fields: Document, command: Search) -> Procedure[Document]:

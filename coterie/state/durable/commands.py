@@ -199,7 +199,10 @@ class FireTimers(NamedTuple):
 
 @declare("fire_waits", since=FORMAT_14, role=Role.NODE, effect=Effect.MAINTAINS)
 class FireWaits(NamedTuple):
-    """End due retries and waits. The leader proposes this if the disks refuse timers."""
+    """End due retries and waits. The leader proposes this if the disks refuse timers.
+
+    They then refuse signals too. So from format 15 on, this holds all timeouts back until the next `FireTimers`.
+    """
 
     rows: list[tuple[Name, bytes]]  # Each item has an actor, and a key of its table `DUE`.
 

@@ -1,7 +1,8 @@
 """What the leader does for actors on a full disk. Pure code.
 
 The disks refuse `FireTimers` once half of their reserve is spent, since each tick is new work. Accepted messages must still end, so the
-leader then names the due retries and waits in `FireWaits`. It also discards the rows of imports that have stopped.
+leader then names the due retries and sleeps in `FireWaits`. It names no timeouts, because the disks refuse their signals too.
+It also discards the rows of imports that have stopped.
 """
 
 from __future__ import annotations
@@ -52,12 +53,16 @@ class WaitSearch:
                     self._starts[name] = row
                     break
                 work -= 1
-                if not due.name:
+                if not due.name and not _may_await_signal(table, name, due):
                     sizes = _outcome_sizes(table, name, due)
                     work -= len(sizes)
                     if len(sizes) <= LOOP_ENTRIES and sum(sizes) <= LOOP_BYTES:
                         found.append((name, row))
         return FireWaits(found)
+
+
+def _may_await_signal(table: ActorTable, name: str, due: Due) -> bool:
+    return bool(due.wait) and table.waits.may_await_signal(name, table.waits[name][due.wait])
 
 
 def _outcome_sizes(table: ActorTable, name: str, due: Due) -> list[int]:

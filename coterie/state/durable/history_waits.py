@@ -12,7 +12,7 @@ from coterie.proto.record_batch import MAX_NAME
 from coterie.state.durable import paths
 from coterie.state.durable.history_tables import PastStep
 from coterie.state.durable.journal_entries import Entry
-from coterie.state.durable.journal_values import DROPPED, KEPT_TEXT, SIGNALLED, TIMED_WAITS, EventKind, MarkKind, cut, mark_of
+from coterie.state.durable.journal_values import DROPPED, KEPT_TEXT, SIGNALLED, TIMED_WAITS, UNFIT, EventKind, MarkKind, cut, mark_of
 from coterie.state.durable.messages import Output
 
 
@@ -53,5 +53,5 @@ class PastWaits:
         if kind is not EventKind.WAIT_FOR:
             return step._replace(outcome="succeeded", result=cut(outcome.data) if outcome.data else None)
         if outcome.target == SIGNALLED:
-            return step._replace(outcome="signalled", result=cut(outcome.data))
+            return step._replace(outcome="unfit" if UNFIT in (outcome.headers or ()) else "signalled", result=cut(outcome.data))
         return step._replace(outcome="dropped" if outcome.target == DROPPED else "timed out")

@@ -27,6 +27,8 @@ SAME_NAMES: Final = "keep the keys, the methods and the names of steps the same 
 # The outcome of a `wait_for` has one of these as its `target`, unless the timeout has expired.
 SIGNALLED: Final = "signalled"
 DROPPED: Final = "dropped"  # The value did not fit its type, so a further wait has taken over.
+# From format 15 on, a signal's outcome has this header while its value doesn't fit. Only such an outcome can be replaced.
+UNFIT: Final = "\x1fm"
 ENDED_AT: Final = "\x1ft"  # This header of an outcome has the Unix time in milliseconds at which a sleep or a `wait_for` has ended.
 
 
@@ -131,6 +133,16 @@ class NodeWait(NamedTuple):
     at: Number = 0  # The due time in Unix milliseconds, in place of `milliseconds`.
 
 
+class SignalFit(NamedTuple):
+    """What an attempt has found out about the value of a `wait_for`."""
+
+    topic: Text
+    seq: Number
+    wait: Id
+    value: Id  # The `signals.value_key` of the outcome that the attempt has read.
+    is_unfit: bool  # False withdraws an earlier finding, so that no other value can replace this one.
+
+
 class PathEvent(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
     """One event in the path of a strict message."""
 
@@ -212,6 +224,7 @@ class Notes(msgspec.Struct, array_like=True):
     # The steps that begin with this commit. Like the asks, they belong to the call that follows the handled messages.
     steps: list[Step] = []
     # This maps the id of each ask in the commit to a second hash of its arguments, by which a retry recognizes the ask after a deploy.
+    # From format 15 on, it also has the `SignalMessage.digest` of each signal in `waits`.
     meanings: dict[Id, Ticket] = {}
     # The identities of the failed messages whose next attempt may repeat failed asks, as after a requeue.
     retried: list[tuple[Text, Number]] = []
@@ -233,6 +246,7 @@ class Notes(msgspec.Struct, array_like=True):
     refusals: list[Got] = []
     # From format 15 on, this maps the id of a step in `steps` to the digests of its inputs, which only processes read.
     inputs: dict[Id, Annotated[bytes, Meta(max_length=1 << 15)]] = {}
+    fits: list[SignalFit] = []  # From format 15 on, this lists the findings about the values of signals.
 
 
 class Recorded(NamedTuple):

@@ -2,6 +2,7 @@
 
 Pure code. These are *node waits*, since the node gives them their outcomes, with or without a worker. Each has an entry in its message's
 journal. Until it has an outcome it is *open*: it has a row here, and is filed among the timers if it has a due time.
+A timeout counts only after `Schedule.held_until`, because the disks may have refused its signal.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from typing import Final, NamedTuple, Protocol
 
 import msgspec
 
-from coterie.proto.formats import FORMAT_14
+from coterie.proto.formats import FORMAT_14, FORMAT_15
 from coterie.proto.record_batch import CLASS_HEADER
 from coterie.state.commands import Refused, Result, Stepped
 from coterie.state.durable.asks import Asks, Party
@@ -22,9 +23,11 @@ from coterie.state.durable.journal_values import (
     ENDED_AT,
     SIGNALLED,
     TIMED_WAITS,
+    UNFIT,
     EventKind,
     NodeWait,
     PathNote,
+    SignalFit,
     Target,
     kind_of_wait,
 )
@@ -32,10 +35,10 @@ from coterie.state.durable.journals import Journals
 from coterie.state.durable.messages import REFUSED, Identity, Output
 from coterie.state.durable.repairs import CancelMessage, SignalMessage
 from coterie.state.durable.schedule import Schedule
-from coterie.state.durable.signals import Signal, Signals
-from coterie.state.durable.timers import Due, Timers
+from coterie.state.durable.signals import Signal, Signals, pack_with_digest, value_key
+from coterie.state.durable.timers import NEVER, Due, Timers
 from coterie.state.table_kinds import REBUILT, Kind, Scope
-from coterie.state.tables import END, Table, Tables, number_key, pack, text_key
+from coterie.state.tables import END, Table, Tables, number_key, text_key
 
 # An actor's signal or cancel searches this many messages of a mailbox in one command. The leader's next commands continue the search.
 SEARCH_STEP: Final = 128
@@ -55,6 +58,7 @@ class OpenWait(NamedTuple):
     due: int  # The time at which a sleep ends, a timeout expires, or a search continues. It is 0 if the wait has no limit.
     target: Target | None = None
     after: int = 0  # The search for the target continues after this position in its mailbox.
+    digest: bytes = b""  # The `SignalMessage.digest` of an actor's signal.
 
     @property
     def row(self) -> bytes:
@@ -66,7 +70,7 @@ class OpenWait(NamedTuple):
 
 
 # This table holds the open waits of an actor, each under its `row`.
-OPEN_WAITS: Final = Kind[OpenWait](b"wO", pack, msgspec.msgpack.Decoder(OpenWait).decode, scope=Scope.ACTOR, salvage=REBUILT)
+OPEN_WAITS: Final = Kind[OpenWait](b"wO", pack_with_digest, msgspec.msgpack.Decoder(OpenWait).decode, scope=Scope.ACTOR, salvage=REBUILT)
 
 
 def _prefix(key: str, kind: EventKind, name: str) -> bytes:
@@ -92,6 +96,8 @@ class Actors(Protocol):
     timers: dict[str, Timers]
     schedule: Schedule
 
+    def end_pause(self, party: Party) -> None: ...
+
 
 class NodeWaits(dict[str, Table[OpenWait]]):
     """The open waits of all actors."""
@@ -114,6 +120,16 @@ class NodeWaits(dict[str, Table[OpenWait]]):
         """Yield the open sleeps and waits for signals of a key or a named actor."""
         return (each for each in self._with_prefix(party.actor, text_key(party.key)) if each.kind in TIMED_WAITS)
 
+    def may_await_signal(self, actor: str, wait: OpenWait) -> bool:
+        """Return whether a wait is a `wait_for`, or a sleep that may race against one."""
+        if wait.kind is EventKind.SLEEP:
+            return any(each.kind is EventKind.WAIT_FOR for each in self.of(Party(actor, wait.key)))
+        return wait.kind is EventKind.WAIT_FOR
+
+    def _is_in_time(self, due: int, time: int) -> bool:
+        """Return whether a time comes before the timeout of a `wait_for`."""
+        return not due or time < max(due, self._table.schedule.held_until)
+
     def _with_prefix(self, actor: str, prefix: bytes) -> Iterator[OpenWait]:
         rows = self.get(actor)
         return (each for _, each in rows.items(prefix, prefix + END)) if rows else iter(())
@@ -127,7 +143,7 @@ class NodeWaits(dict[str, Table[OpenWait]]):
                 if event.kind is EventKind.ENDED and event.label:
                     self._table.signals.note_used(party.actor, journal_key(party.key, note.topic, note.seq), event.label)
 
-    def begin(self, party: Party, wait: NodeWait) -> None:
+    def begin(self, party: Party, wait: NodeWait, digest: bytes = b"") -> None:
         """Open a wait. One that has begun before keeps its due time, and its outcome."""
         if self._clock.format < FORMAT_14 or not wait.seq or (wait.kind not in TIMED_WAITS and wait.target is None):
             return
@@ -143,6 +159,8 @@ class NodeWaits(dict[str, Table[OpenWait]]):
             since, due = now, wait.at if wait.milliseconds is None else max(1, now + wait.milliseconds)
         entry = Entry(wait.id, number_key(due), wait.kind.encode(), label=wait.name, since=since / 1000)
         opened = OpenWait(party.key, wait.topic, wait.seq, wait.id, wait.kind, wait.name, since, due, wait.target)
+        if self._clock.format >= FORMAT_15:
+            opened = opened._replace(digest=digest)
         if self[party.actor].get(opened.row) is not None or not self._journals.begin_wait(party, wait.topic, wait.seq, entry):
             return
         # A value that was there before the first beginning counts whatever the clocks say, also behind a value that doesn't fit.
@@ -151,9 +169,9 @@ class NodeWaits(dict[str, Table[OpenWait]]):
         signal = self._table.signals.first(party.actor, row, wait.name) if wait.kind is EventKind.WAIT_FOR else None
         if wait.target is not None:
             self._search(party.actor, opened)
-        elif signal is not None and (not due or signal.time < due):
+        elif signal is not None and self._is_in_time(due, signal.time):
             self._end(party.actor, opened, outcome_for(signal))
-        elif 0 < due <= now:
+        elif 0 < due <= now and not self._is_held(party.actor, opened):
             self._end(party.actor, opened, Output("reply", "", b""))
         else:
             self._open(party.actor, opened)
@@ -170,6 +188,44 @@ class NodeWaits(dict[str, Table[OpenWait]]):
         # Each later attempt must pass this value too, even if a deploy has changed the type since.
         kept.replace(row[:16] + wait.dropped, answer._replace(reply=Output("reply", DROPPED, b"")))
         return entry
+
+    # -- values that don't fit --------------------------------------------------------------------------------------------------
+
+    def take_fit(self, party: Party, fit: SignalFit) -> None:
+        """Let a further signal replace the value of a `wait_for`, or no longer."""
+        row = journal_key(party.key, fit.topic, fit.seq)
+        entry = self._journals[party.actor].entries.get(row + fit.wait)
+        if self._clock.format < FORMAT_15 or entry is None or (outcome := self._value_of(party, row, entry)) is None:
+            return
+        if value_key(outcome) == fit.value:
+            self._table.signals.note_fit(party, fit, entry.label, outcome)
+            self._renew_outcome(party, row, entry, outcome)
+        elif fit.is_unfit:  # The value was replaced during the attempt that has just failed.
+            self._table.end_pause(party)
+
+    def replace_unfit(self, party: Party, row: bytes, name: str) -> None:
+        """Give the current value of a name to the waits whose value doesn't fit."""
+        for entry in [each for each in self._journals.entries(party.actor, row) if each.label == name]:
+            if (outcome := self._value_of(party, row, entry)) is not None and UNFIT in (outcome.headers or ()):
+                self._renew_outcome(party, row, entry, outcome)
+
+    def _value_of(self, party: Party, row: bytes, entry: Entry) -> Output | None:
+        """Return the outcome of an entry, if it is a `wait_for` with a value."""
+        answer = self._table.asks.kept[party.actor].get(row[:16] + entry.id) if kind_of_wait(entry) is EventKind.WAIT_FOR else None
+        return answer.reply if answer is not None and answer.reply.target == SIGNALLED else None
+
+    def _renew_outcome(self, party: Party, row: bytes, entry: Entry, before: Output) -> None:
+        # The outcome is changed in place, so that neither the timeout nor a sleep that races against the wait can overtake it.
+        signal = self._table.signals.first(party.actor, row, entry.label)
+        if signal is None:
+            return
+        outcome = outcome_for(signal)
+        is_replaced = value_key(outcome) != value_key(before)
+        if is_replaced or (UNFIT in (before.headers or ())) != (signal.fate == "unfit"):
+            outcome = outcome._replace(headers=(outcome.headers or {}) | {ENDED_AT: str(self._clock.milliseconds)})
+            self._journals.change_outcome(party, row, entry, outcome)
+        if is_replaced:
+            self._table.end_pause(party)
 
     # -- open waits -------------------------------------------------------------------------------------------------------------
 
@@ -204,8 +260,22 @@ class NodeWaits(dict[str, Table[OpenWait]]):
         self[actor].remove(due.wait)
         if wait.target is not None:
             self._search(actor, wait)
+        elif self._is_held(actor, wait):
+            self._postpone(actor, wait)
         else:
             self._end(actor, wait, Output("reply", "", b""))
+
+    def _is_held(self, actor: str, wait: OpenWait) -> bool:
+        return self._clock.milliseconds < self._table.schedule.held_until and self.may_await_signal(actor, wait)
+
+    def _postpone(self, actor: str, wait: OpenWait) -> None:
+        if (until := self._table.schedule.held_until) != NEVER:
+            # Each further wait of a call is due a millisecond later, so that its waits keep their order.
+            wait = wait._replace(due=until + sum(each.due >= until for each in self.of(Party(actor, wait.key))))
+            entries = self._journals[actor].entries
+            row = journal_key(wait.key, wait.topic, wait.seq) + wait.id
+            entries.replace(row, msgspec.structs.replace(entries[row], digest=number_key(wait.due)))
+        self._open(actor, wait)
 
     def take_signal(self, party: Party, identity: Identity, name: str) -> None:
         """End the open waits for a name. One that is overdue gets its timeout."""
@@ -213,7 +283,7 @@ class NodeWaits(dict[str, Table[OpenWait]]):
         for wait in list(self._with_prefix(party.actor, _prefix(party.key, EventKind.WAIT_FOR, name))):
             if signal is not None and (wait.topic, wait.seq) == identity[:2]:
                 self._close(party.actor, wait)
-                self._end(party.actor, wait, Output("reply", "", b"") if 0 < wait.due <= signal.time else outcome_for(signal))
+                self._end(party.actor, wait, outcome_for(signal) if self._is_in_time(wait.due, signal.time) else Output("reply", "", b""))
 
     def _search(self, actor: str, wait: OpenWait) -> None:
         """Take one step of an actor's signal or cancel, whose wait is not open."""
@@ -222,7 +292,8 @@ class NodeWaits(dict[str, Table[OpenWait]]):
         if wait.kind is EventKind.CANCEL:
             result = self._reach(CancelMessage(to.actor, to.key, to.ticket, "", wait.after, SEARCH_STEP))
         else:
-            result = self._reach(SignalMessage(to.actor, to.key, wait.name, to.data, to.cls, to.ticket, "", wait.after, SEARCH_STEP))
+            signal = SignalMessage(to.actor, to.key, wait.name, to.data, to.cls, to.ticket, "", wait.after, SEARCH_STEP, wait.digest)
+            result = self._reach(signal)
         if isinstance(result, Refused):
             self._end(actor, wait, Output("error", REFUSED, result.text.encode()))
             return
@@ -234,4 +305,5 @@ class NodeWaits(dict[str, Table[OpenWait]]):
 
 
 def outcome_for(signal: Signal) -> Output:
-    return Output("reply", SIGNALLED, signal.data, {_NUMBER: str(signal.number)} | ({CLASS_HEADER: signal.cls} if signal.cls else {}))
+    headers = {_NUMBER: str(signal.number)} | ({CLASS_HEADER: signal.cls} if signal.cls else {})
+    return Output("reply", SIGNALLED, signal.data, headers | ({UNFIT: "1"} if signal.fate == "unfit" else {}))

@@ -134,11 +134,13 @@ class SignalOutcome(StrEnum):
 
     Attributes:
         STORED: A quorum has the value, which stays until the message ends. The method may never use it.
-        TOO_LATE: The message has ended or was removed, or has already gone on with another value of this name.
+        CONFLICT: The message already has another value of this name, which stays. Nothing is stored.
+        TOO_LATE: The message has ended or was removed.
         UNKNOWN: No such message has arrived, or the cluster has forgotten its id. Nothing is stored.
     """
 
     STORED = "stored"
+    CONFLICT = "conflict"
     TOO_LATE = "too_late"
     UNKNOWN = "unknown"
 
@@ -159,6 +161,8 @@ class SignalMessage(NamedTuple):
     message: Text = ""
     after: Number = 0
     most: Rows = 1024
+    # From format 15 on, this digest is the same for equal values, however they are encoded. A sender of 0.11.0 has none.
+    digest: Ticket = b""
 
 
 @declare("accept_path", since=FORMAT_14, role=Role.NODE, effect=Effect.MAINTAINS)

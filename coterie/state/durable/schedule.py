@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import islice
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -18,6 +18,14 @@ from coterie.state.tables import pack
 # If the clock goes back by more than this many milliseconds, all timers are checked for times that a wrong clock has planned. Smaller steps
 # are normal when the leader changes.
 CLOCK_SLACK: Final = 1000
+# Once the disks take signals again, their senders have this many milliseconds to repeat them before any timeout counts.
+SIGNAL_GRACE: Final = 10_000
+
+
+class _Row(NamedTuple):
+    planned_at: int
+    unreviewed: dict[str, bytes]
+    held_until: int = 0
 
 
 class Schedule:
@@ -31,6 +39,16 @@ class Schedule:
         self._planned_at = 0  # The latest time at which a tick or a retry was planned, since the last review began.
         # This maps each actor under review to the row of `Timers.due` at which its review continues.
         self.unreviewed: dict[str, bytes] = {}
+        # From format 15 on, no `wait_for` times out before this time. It is `NEVER` while the disks refuse signals.
+        self.held_until = 0
+
+    def hold_timeouts(self) -> None:
+        self.held_until = NEVER
+        self.none_before = 0
+
+    def release_timeouts(self) -> None:
+        """Note that the disks take signals."""
+        self.held_until = min(self.held_until, self._clock.milliseconds + SIGNAL_GRACE)
 
     def expect(self, due: int, fired_at: float = 0.0) -> None:
         """Note that the current command has planned something, for `due` or later.
@@ -42,7 +60,9 @@ class Schedule:
 
     def find_next(self) -> int:
         """Return the earliest time under which a timer is filed. It may read the disk."""
-        self.none_before = min((timers.next_due for timers in self._timers.values()), default=NEVER)
+        # While timeouts are held, the leader keeps proposing `FireTimers`, to learn when the disks have room again.
+        due = min((timers.next_due for timers in self._timers.values()), default=NEVER)
+        self.none_before = 0 if self.held_until == NEVER else due
         return self.none_before
 
     def take_due(self, most: int) -> Iterator[tuple[str, Due]]:
@@ -80,7 +100,7 @@ class Schedule:
         return found
 
     def row(self) -> bytes:
-        return pack((self._planned_at, self.unreviewed))
+        return pack((self._planned_at, self.unreviewed, *([self.held_until] if self.held_until else [])))
 
     def load(self, row: bytes) -> None:
-        self._planned_at, self.unreviewed = msgspec.msgpack.decode(row, type=tuple[int, dict[str, bytes]])
+        self._planned_at, self.unreviewed, self.held_until = msgspec.msgpack.decode(row, type=_Row)

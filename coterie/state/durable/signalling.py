@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from coterie.proto.formats import FORMAT_15
 from coterie.proto.record_batch import KEY_HEADER
 from coterie.state.commands import Refused, Result, Stepped
 from coterie.state.durable import cancels
 from coterie.state.durable.asks import Party
+from coterie.state.durable.journal_entries import journal_key
 from coterie.state.durable.messages import Identity, Waiting
 from coterie.state.durable.repairs import SignalMessage, SignalOutcome
 from coterie.state.durable.table import ActorTable
@@ -38,9 +40,14 @@ def _store_signal(table: ActorTable, party: Party, waiting: Waiting, command: Si
     if removed_at(waiting.message):
         return _answer(SignalOutcome.TOO_LATE)
     identity = Identity.of(waiting.message)
-    outcome = table.signals.add(party, identity.topic, identity.seq, command, table.clock.milliseconds)
+    row = journal_key(party.key, identity.topic, identity.seq)
+    before = table.signals.first(party.actor, row, command.name)
+    add = table.signals.add if table.format >= FORMAT_15 else table.signals.add_before_15
+    outcome = add(party, identity.topic, identity.seq, command, table.clock.milliseconds)
     if not isinstance(outcome, SignalOutcome):
         return Refused(outcome)
+    if before is not None and before.fate == "unfit":
+        table.waits.replace_unfit(party, row, command.name)
     table.waits.take_signal(party, identity, command.name)
     return _answer(outcome)
 

@@ -536,7 +536,17 @@ class ActorTable(dict[str, ActorRecord]):
                     output = self.histories.signed(caller, output, call_id(ask.topic, ask.seq), ask.id.hex())
                 self.outputs.emit(self[caller.actor], output, letters)
         for wait in notes.waits:  # These follow the asks, so that a signal finds the message of an ask in the same commit.
-            self.waits.begin(caller, wait)
+            self.waits.begin(caller, wait, notes.meanings.get(wait.id, b""))
+        for fit in notes.fits:
+            self.waits.take_fit(caller, fit)
+
+    def end_pause(self, party: Party) -> None:
+        """Let a stuck message have its next attempt at once."""
+        if (keys := self.keyed.get(party.actor)) is None:
+            self[party.actor].retry_at = 0.0
+            self.notify(self[party.actor])
+        elif (head := keys.rows.find(party.key)) is not None and keys.retry(head):
+            self.stirred[party.actor] = None
 
     def _wake(self, party: Party, entry_id: bytes) -> None:
         """Bring a new outcome to its call, whether that has stayed or has left."""

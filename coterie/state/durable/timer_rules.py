@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from coterie.proto.formats import FORMAT_12
+from coterie.proto.formats import FORMAT_12, FORMAT_15
 from coterie.state.commands import Counted, Done, Refused, Result
 from coterie.state.durable.commands import (
     FireTimers,
@@ -18,6 +18,7 @@ from coterie.state.durable.timers import Due, timer_key
 
 
 def fire_timers(table: ActorTable, command: FireTimers, index: int) -> Result:
+    table.schedule.release_timeouts()  # The disks refuse this command exactly when they refuse signals.
     for name, due in table.schedule.take_due(command.most):
         if not due.name:
             _end_wait(table, name, due)
@@ -29,6 +30,8 @@ def fire_timers(table: ActorTable, command: FireTimers, index: int) -> Result:
 
 
 def fire_waits(table: ActorTable, command: FireWaits, index: int) -> Result:
+    if table.format >= FORMAT_15:
+        table.schedule.hold_timeouts()
     for name, row in command.rows:
         due = table.timers[name].due.get(row) if name in table.timers else None
         if due is not None and not due.name and due.time <= table.clock.milliseconds:

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from coterie.actors.errors import DiskFull
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
-from coterie.proto.formats import OLDEST_PEER
+from coterie.proto.formats import FORMAT_15, OLDEST_PEER
 from coterie.state.durable.commands import ExpireRows, FireTimers, FireWaits, RecallKeys, ReviewActors
 from coterie.state.durable.full_disks import WaitSearch
 from coterie.state.durable.receipts import MAX_STEP
@@ -84,7 +84,8 @@ class TimerFiring:
     def _fire(self, table: ActorTable, now: float, wall: float) -> None:
         command = self._search.step(table, int(wall)) if self._is_refused else FireTimers(FIRE_STEP)
         self._is_refused = False
-        if isinstance(command, FireWaits) and not command.rows:
+        must_hold = table.format >= FORMAT_15 and table.schedule.held_until != NEVER and any(table.waits.values())
+        if isinstance(command, FireWaits) and not command.rows and not must_hold:
             self._not_before = now + (REVIEW_PAUSE if self._search.is_under_way else RETRY_PAUSE)
             return
         self._not_before = math.inf

@@ -11,13 +11,14 @@ Each read is one bounded step. The names of waits and the keys may be private.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from itertools import islice
+from itertools import chain, islice
 from typing import Annotated, Final, Literal, NamedTuple
 
 import msgspec
 
 from coterie.state.durable.asks import Party
 from coterie.state.durable.cancels import mailbox_of
+from coterie.state.durable.journal_entries import journal_key
 from coterie.state.durable.journal_values import TIMED_WAITS, EventKind
 from coterie.state.durable.messages import Identity, Ticket, label_in, size_of
 from coterie.state.durable.node_waits import OpenWait
@@ -81,13 +82,26 @@ def answer(table: ActorTable, op: str, data: bytes) -> WaitPage:
     if op == CAUSE:
         found = WaitingCalls(table).first_wait(party)
         return WaitPage([] if found is None else [_shown(found[0].actor, found[1])])
-    waits = _of_message(table, party, query.ticket) if query.ticket else table.waits.of(party)
+    waits = _of_message(table, party, query.ticket) if query.ticket else _of_party(table, party)
     return WaitPage(_oldest_first(party.actor, islice(waits, query.most)))
 
 
 def some_waits(table: ActorTable, party: Party) -> list[ShownWait]:
     """Return up to `MAX_SHOWN` waits of a key or a named actor."""
-    return _oldest_first(party.actor, islice(table.waits.of(party), MAX_SHOWN))
+    return _oldest_first(party.actor, islice(_of_party(table, party), MAX_SHOWN))
+
+
+def _of_party(table: ActorTable, party: Party) -> Iterator[OpenWait]:
+    return chain(_with_unfit_values(table, party), table.waits.of(party))
+
+
+def _with_unfit_values(table: ActorTable, party: Party) -> Iterator[OpenWait]:
+    """Yield the waits that need another value. They have no due time meanwhile."""
+    if not table.signals[party.actor] or (first := table.first_mail(party)) is None:
+        return
+    for signal in table.signals.of(party.actor, journal_key(party.key, *Identity.of(first)[:2])):
+        if signal.fate == "unfit":
+            yield OpenWait(party.key, signal.topic, signal.seq, b"", EventKind.WAIT_FOR, signal.name, signal.time, 0)
 
 
 def _of_message(table: ActorTable, party: Party, ticket: bytes) -> Iterator[OpenWait]:
@@ -96,7 +110,7 @@ def _of_message(table: ActorTable, party: Party, ticket: bytes) -> Iterator[Open
     if first is None or first.ticket != ticket:
         return iter(())
     place = Identity.of(first.message)[:2]
-    return (each for each in table.waits.of(party) if (each.topic, each.seq) == place)
+    return (each for each in _of_party(table, party) if (each.topic, each.seq) == place)
 
 
 def _page(table: ActorTable, query: WaitQuery) -> WaitPage:

@@ -10,11 +10,22 @@ import msgspec
 
 from coterie.actors.errors import InvalidRequest
 from coterie.proto.command import UnknownCommand
-from coterie.proto.formats import FORMAT_9, FORMAT_10, FORMAT_11, FORMAT_12, FORMAT_13, FORMAT_14, NEWEST_FORMAT, OLDEST_PEER, VERSIONS
+from coterie.proto.formats import (
+    FORMAT_9,
+    FORMAT_10,
+    FORMAT_11,
+    FORMAT_12,
+    FORMAT_13,
+    FORMAT_14,
+    FORMAT_15,
+    NEWEST_FORMAT,
+    OLDEST_PEER,
+    VERSIONS,
+)
 from coterie.state.declarations import DECLARED
 from coterie.state.durable.commands import Checkpoint, DeleteActor, KeyCommit, KeyCommits, RegisterActor, SendMail
 from coterie.state.durable.messages import MAX_DATA, cron_in
-from coterie.state.durable.repairs import ImportKeys, SkipMessage
+from coterie.state.durable.repairs import ImportKeys, SignalMessage, SkipMessage
 
 # For each format, this names the first field that the format has appended to each class. To add a field to a command or to `KeyCommit`,
 # append it with a default, and name it here. Any value but the default then needs that format.
@@ -23,6 +34,7 @@ _APPENDED: Final[dict[int, dict[type[Any], str]]] = {
     FORMAT_12: {SendMail: "ask_limits", SkipMessage: "message"},
     FORMAT_13: {Checkpoint: "reads", ImportKeys: "shelves", KeyCommit: "rows", KeyCommits: "reads"},
     FORMAT_14: {DeleteActor: "history"},
+    FORMAT_15: {SignalMessage: "digest"},
 }
 _LAST_WITH_FIELDS: Final = max(form for form, fields in _APPENDED.items() if KeyCommit in fields)
 _FORMAT_OF: Final = {version: form for form, version in VERSIONS.items() if form >= FORMAT_9}

@@ -69,13 +69,14 @@ class Shop:
         while not (await self._repeat(order.waiting_for) or (await self._repeat(order.state)).ends):
             await asyncio.sleep(LOOK)
 
-    async def _signal(self, number: int, value: object, answers: tuple[str, ...] = ("stored",)) -> None:
+    async def _signal(self, number: int, value: object, answers: tuple[str, ...] = ("stored",)) -> str:
         if value is True:
             record(str(self._directory), number, "decided")
         order = self._address(class_of(number), number)
         answer = await self._repeat(order.signal, "approval", value)
         # A repeat after a lost answer may find the message ended. The books show whether the signal has counted.
         assert answer in answers or (answer == "too_late" and (await self._repeat(order.state)).ends), f"the order {number}: {answer}"
+        return answer
 
     async def decide(self, number: int) -> None:
         if number % 5 == 0:  # The shop decides about a fifth of the orders during the faults, and about the others after them.
@@ -86,10 +87,12 @@ class Shop:
         match fate_of(number):
             case "approved twice":
                 await self._signal(number, True)
-                await self._signal(number, False, ("stored", "too_late"))
+                await self._signal(number, False, ("conflict", "too_late"))
             case "approved after a wrong value":
                 await self._signal(number, "yes, please")
-                await self._signal(number, True)
+                # The order must first find out that the value doesn't fit.
+                while await self._signal(number, True, ("stored", "conflict")) == "conflict":
+                    await asyncio.sleep(LOOK)
             case "rejected":
                 await self._signal(number, False)
             case "approved too late":

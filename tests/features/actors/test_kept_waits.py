@@ -89,7 +89,7 @@ def test_the_record_of_a_dropped_signal_has_no_value_without_a_history(world):
     async def story(call):
         return await call.wait_for("size", Size)
 
-    world.start(story)
+    world.start(story, unfit="letter")
     reply = world.submit()
     world.wait_until_left()
     world.address().signal("size", "private")

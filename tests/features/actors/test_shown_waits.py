@@ -236,7 +236,7 @@ def test_an_operator_lists_waits_in_pages_and_signals_them(node, caplog):
 
     assert operator.signal("approval", True, key=0, message=wait["message"]) == {"outcome": "stored"}
     eventually(lambda: [each["name"] for each in operator.waits(key=0)["waits"]] == ["delivery"])
-    assert operator.signal("approval", False, key=0, message_id="place") == {"outcome": "too_late"}
+    assert operator.signal("approval", False, key=0, message_id="place") == {"outcome": "conflict"}
     assert operator.signal("approval", "s3cret", key=1, message_id="other") == {"outcome": "unknown"}
     operator.skip(key=0)
     audit = [each.getMessage() for each in caplog.records if each.name.endswith(".audit")]
@@ -260,13 +260,17 @@ def test_a_wrong_signal_of_an_operator_is_refused(node, value, options, error):
         node.actor_operator(register(node)).signal("approval", value, key="ada", **options)
 
 
-def test_the_role_read_sees_no_name_or_value_of_a_dropped_signal(node):
+def test_the_role_read_sees_no_name_or_value_of_an_unfit_signal(node):
     name = register(node)
     address = node.actor_named(name, Order, key="ada").using(message_id="1")
     address.tell(Order.place)
     address.signal("approval", "s3cret")
     eventually(lambda: "approval" in status_of(node, name).last_error)
-    address.signal("approval", True)
+    assert not re.search("approval|s3cret", repr(shown_status(node.status(), Role.READ)))
+    operator = node.actor_operator(name)
+    shown = operator.show(key="ada")
+    assert ([each["name"] for each in shown["waits"]], [each["condition"] for each in shown["outcomes"]]) == (["approval"], ["unfit"])
+    assert operator.signal("approval", True, key="ada", message_id="1") == {"outcome": "stored"}
     address.signal("delivery", True)
     eventually(lambda: not status_of(node, name).waiting)
     assert not re.search("approval|s3cret", repr(shown_status(node.status(), Role.READ)))

@@ -69,22 +69,51 @@ def test_a_signal_waits_for_a_message_behind_the_mailbox_and_does_not_begin_it(w
     assert world.done == ["hold", "release", "hold", "capture"]
 
 
-def test_the_first_value_that_fits_counts_and_the_others_are_reported(world, caplog):
+@pytest.mark.parametrize("each", ["key", None])
+def test_an_unfit_value_leaves_its_message_stuck_until_another_one_replaces_it(world, each):
+    async def story(call):
+        await call.wait_for("go")
+        return await call.wait_for("amount", int, timeout=0)
+
+    world.start(story, each, backoff=60, max_backoff=60)
+    address = world.address()
+    reply = world.submit()
+    eventually(address.waiting_for)
+    assert [address.signal("amount", value) for value in ("much", 7)] == ["stored", "conflict"]
+    address.signal("go", True)
+    eventually(lambda: [wait.name for wait in address.waiting_for()] == ["amount"])
+    assert "the value of the signal 'amount' doesn't fit" in world.status.last_error
+    assert address.signal("amount", 7) == "stored"
+    assert reply.get() == "7"
+
+
+def test_an_actor_learns_whether_its_signal_is_a_repeat_or_a_conflict(world):
+    async def story(call):
+        if call.key == "ada":
+            return await call.wait_for("end")
+        return [str(await result_of(call.address("ada").signal("sizes", value))) for value in ({8, 0}, {1})]
+
+    world.start(story)
+    assert world.send().signal("sizes", {0, 8}) == "stored"
+    assert world.submit("bob").get() == "['stored', 'conflict']"
+
+
+def test_with_letters_the_first_value_that_fits_counts_and_the_others_are_reported(world, caplog):
     async def story(call):
         amount = await call.wait_for("amount", int)
         await call.step(f"pay {amount}")
         return await call.wait_for("end")
 
-    world.start(story)
+    world.start(story, unfit="letter")
     address = world.address()
     reply = world.submit()
     world.wait_until_left()
     assert address.signal("amount", "much") == "stored"
     eventually(lambda: "has dropped a value of the signal 'amount'" in caplog.text)
-    for value in ([1], 7, 8):
-        address.signal("amount", value)
+    world.wait_until_left(times=2)
+    assert [address.signal("amount", value) for value in (7, 8)] == ["stored", "conflict"]
     eventually(lambda: world.done == ["pay 7"])
-    assert [address.signal("amount", value) for value in (7, 9)] == ["stored", "too_late"]
+    assert [address.signal("amount", value) for value in (7, 9)] == ["stored", "conflict"]
     address.signal("end", True)
     assert reply.get() == "True"
     assert world.done == ["pay 7"]

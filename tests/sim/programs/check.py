@@ -91,9 +91,9 @@ def _missed_outcomes(world: World) -> Iterator[str]:
     for place, expected in _first_beginnings(calm).items():
         if (found := times.get(place, math.inf)) > expected + MOST_DELAY:
             yield f"overslept: {place} begins after {found:.1f} s, in place of {expected:.1f} s"
-    # Each outcome may cost one replay, and so may each dropped signal.
+    # Each outcome may cost one replay, and so may each signal that doesn't fit.
     outcomes = {span.place for attempt in world.attempts for span in attempt.waits if span.ended}
-    drops = sum(value == "unfit" for _, value in world.program.signals or ())
+    drops = sum(isinstance(value, str) for _, value in world.program.signals or ())
     if len(world.attempts) > len(calm.attempts) + len(outcomes) + drops:
         yield f"restless: it has {len(world.attempts)} attempts, in place of {len(calm.attempts)}"
 

@@ -48,7 +48,7 @@ class Process:
         self.node = NAME
         self.ended: LightFuture[None] = LightFuture()
         ports = HolderPorts(self._loop.time, lambda read: world.node.read(read.op, read.data), self._when_done)
-        around = Surroundings(name, NAME, self.rules, ports, alert=world.alert)
+        around = Surroundings(name, NAME, self.rules, ports, alert=world.alert, unfit=world.unfit)
         self._answers = Answers(name, ports)
         self._has_started = False
         self._timer: asyncio.TimerHandle | None = None

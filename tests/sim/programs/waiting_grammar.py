@@ -15,6 +15,7 @@ from tests.sim.programs.grammar import Program, Script, mixed
 
 _LAST: Final = 300.0  # Each script for a wait without a timeout has a value at this time.
 # The timeout of most waits is 100 s. A call leaves about 25 ms after the beginning of its wait.
+# A class whose script has the value "unfit" drops each text. Any other class is stuck with a text, until the world replaces it.
 SCRIPTS: Final[list[Script]] = [
     (),
     ((0.0, 1),),
@@ -31,10 +32,12 @@ SCRIPTS: Final[list[Script]] = [
     ((99.999, "unfit"), (100.005, 1)),  # The late value arrives before the call has dropped the first one.
     ((100.01, 1),),
     ((150.0, 1),),
+    ((0.0, "text"), (0.0, 1)),
+    ((99.999, "text"),),
 ]
 # Programs with these scripts meet each kind of fault, including further signals. The other programs only lose their process.
 SWEPT_SCRIPTS: Final[list[Script]] = [(), ((_LAST, 9),), ((50.0, 1), (50.05, 2))]
-_FEW_SCRIPTS: Final = [SCRIPTS[each] for each in (0, 1, 5, 9, 10, 13)]
+_FEW_SCRIPTS: Final = [SCRIPTS[each] for each in (0, 1, 5, 9, 10, 13, 16)]
 
 _THEN: Final = 'await step(f"pay {outcome}", "breaks")'
 _EXPECT: Final = 'await expect("a", 100)'

@@ -8,25 +8,25 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-import json
 from collections.abc import Awaitable, Iterator
 from typing import Any, Final
 
-from coterie import CallCancelled, DeadlineExceeded
+from coterie import CallCancelled, DeadlineExceeded, UndecodablePayload
 from coterie.state.durable.commands import FireTimers, KeyCommit
 from coterie.state.durable.journal_values import EventKind, Got
 from coterie.state.durable.messages import ticket_of
-from coterie.state.durable.repairs import CancelMessage, CancelOutcome, SignalMessage, SignalOutcome
+from coterie.state.durable.repairs import CancelMessage, CancelOutcome, SignalOutcome
 from coterie.state.durable.schedule import Schedule
 from tests.sim.programs.grammar import LATENCY, Program
 from tests.sim.programs.history import Span
 from tests.sim.programs.process import Process
 from tests.sim.programs.world import CALLEE, HORIZON, ORDER, AsyncCalls, Calls, Fault, World
-from tests.sim.waiting import Begun, Moment, Stored, expected_value, has_news, is_away, leftovers
+from tests.sim.waiting import Begun, Moment, Stored, expected_value, has_news, is_away, leftovers, signal_for, take_signal
 
 TICKET: Final = ticket_of(ORDER.actor, "order-1", ORDER.key)
 # Each of these faults sends values to the wait "a" just before a commit.
 SIGNAL_FAULTS: Final = {"signal": (7,), "unfit signal": ("extra",), "signals and crash": ("extra", 7, 8)}
+REPLACEMENT: Final = 5  # The world sends this value when a message is stuck with an unfit one.
 SLACK: Final = 1  # A sleep may end so many milliseconds after its time, because the clock is rounded.
 
 
@@ -78,6 +78,7 @@ class WaitingWorld(World):
     async_calls = AsyncWaitingCalls
 
     def __init__(self, program: Program, fault: Fault) -> None:
+        self.unfit = "letter" if any(value == "unfit" for _, value in program.signals) else "wait"
         super().__init__(program, fault)
         table = self.node.table
         table.schedule = Schedule(table.timers, table.clock)
@@ -113,11 +114,12 @@ class WaitingWorld(World):
 
     def _signal(self, value: int | str) -> None:
         has_ended = self.attempts[-1].ending in ("done", "letter")
-        has_value = any(isinstance(each.value, int) for each in self._signals)
-        answer = self._do(SignalMessage(*ORDER, "a", json.dumps(value).encode(), ticket=TICKET)).text
-        if answer == SignalOutcome.STORED:
-            self._signals.append(Stored(self._moment(), value))
-        if has_ended if answer == SignalOutcome.STORED else not (self.endings or has_value):
+        answer = self._do(signal_for(ORDER, TICKET, "a", value)).text
+        if answer in (SignalOutcome.STORED, SignalOutcome.CONFLICT):
+            is_right = take_signal(self._signals, Stored(self._moment(), value), answer, self.unfit == "letter") and not has_ended
+        else:
+            is_right = bool(self.endings)
+        if not is_right:
             self._violations.append(f"answer: the signal {value!r} is {answer}")
 
     def commit(self, process: Process, commit: KeyCommit) -> None:
@@ -136,6 +138,8 @@ class WaitingWorld(World):
         if notes is not None and commits[0].ending:
             self._left = notes.waiting
         super()._store(name, *commits)
+        if notes is not None and notes.fits:
+            self.loop.after(2 * LATENCY, self._signal, REPLACEMENT)
         for wait in notes.waits if notes is not None else ():
             span = self.reached[wait.kind, wait.name]
             self._begun.setdefault(span.place, Begun.of(wait, self._moment()))
@@ -156,14 +160,15 @@ class WaitingWorld(World):
             if span.kind in ("sleep", "wait_for") and span.ended and span.error is None:
                 yield from self._wrong_outcome(span, self._begun[span.place])
         if self.fault.kind == "timeout" and not any(word in self.program.text for word in ("lingers", "stays down", "breaks")):
-            yield from (f"overtime: an attempt fails with {each.error!r}" for each in self.attempts if each.ending == "retry")
+            errors = (each.error for each in self.attempts if each.ending == "retry")
+            yield from (f"overtime: an attempt fails with {each!r}" for each in errors if not isinstance(each, UndecodablePayload))
         if self.endings[-1:] == ["done"] and (left := [each for each in leftovers(self.node.table) if each.key == ORDER.key]):
             yield f"rows: the message has ended, but {left} remain"
 
     def _wrong_outcome(self, span: Span, begun: Begun) -> Iterator[str]:
         # A dead letter loses its signals, and its open waits continue only with the requeue.
         is_requeued = "letter" in self.endings
-        expected = expected_value(begun, self._signals) if span.place[:2] == ("wait_for", "a") else None
+        expected = expected_value(begun, self._signals, self.unfit == "letter") if span.place[:2] == ("wait_for", "a") else None
         if span.result != expected and not (is_requeued and span.result is None):
             yield f"signal: {span} gives {span.result!r} in place of {expected!r}"
         if span.result is None and span.now < begun.due:

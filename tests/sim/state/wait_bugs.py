@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from coterie.durable.call.call import WaitControls
+from coterie.durable.call.node_waits import NodeWaitRun
 from coterie.durable.turns.asks import NodeWaitStart
 from coterie.state.durable.asks import Party
 from coterie.state.durable.journal_values import EventKind, NodeWait
@@ -24,11 +26,11 @@ def due_time_restarts() -> Patch:
     """An open sleep begins anew in each attempt."""
     real = NodeWaits.begin
 
-    def begin(self: NodeWaits, party: Party, wait: NodeWait) -> None:
+    def begin(self: NodeWaits, party: Party, wait: NodeWait, digest: bytes) -> None:
         for each in [each for each in self.of(party) if each.id == wait.id and each.kind is EventKind.SLEEP]:
             self._close(party.actor, each)
             self._open(party.actor, each._replace(due=self._clock.milliseconds + wait.milliseconds))
-        real(self, party, wait)
+        real(self, party, wait, digest)
 
     return NodeWaits, "begin", begin
 
@@ -63,6 +65,17 @@ def _first_signal(change: Callable[[Signal], Signal]) -> Callable[..., Signal | 
     return first
 
 
+def unfit_value_is_dropped() -> Patch:
+    """Each class drops a value that doesn't fit, so that its wait can time out."""
+    real = NodeWaitRun._read_outcome
+
+    def read_outcome(self: NodeWaitRun, wait: NodeWaitStart, controls: WaitControls) -> object:
+        wait.drops_unfit = True
+        return real(self, wait, controls)
+
+    return NodeWaitRun, "_read_outcome", read_outcome
+
+
 def now_moves_in_a_replay() -> Patch:
     """`now` is a millisecond later when an attempt replays the value of a signal."""
 
@@ -86,6 +99,7 @@ BROKEN: dict[Callable[[], Patch], str] = {
     wait_ends_early: "early",
     late_signal_counts: "signal",
     timely_signal_is_late: "signal",
+    unfit_value_is_dropped: "signal",
     now_moves_in_a_replay: "replay",
     signals_outlast_their_message: "rows",
 }

@@ -24,7 +24,7 @@ from coterie.state.durable.repairs import SignalMessage, SignalOutcome
 from coterie.state.durable.tombstones import removed_at
 from tests.sim.state.key_rules import Place, mailbox_of
 from tests.sim.state.step_rules import StepTruth
-from tests.sim.waiting import Begun, Moment, Stored, expected_value, has_news, is_away, leftovers
+from tests.sim.waiting import Begun, Moment, Stored, expected_value, has_news, is_away, leftovers, take_signal
 
 Diary = list[list[Any]]  # Each stage of an attempt adds its outcome and `self.node.now()`.
 
@@ -149,20 +149,24 @@ class WaitTruth(StepTruth):
             self._kernel.seen[f"signals {result.text}"] += 1
             self._take_signal(self.by_ticket[command.ticket], command.name, command.data, SignalOutcome(result.text))
 
-    def _take_signal(self, case: Case, name: str, data: bytes, answer: SignalOutcome | None = None) -> None:
+    def _take_signal(self, case: Case, name: str, data: bytes, answer: SignalOutcome) -> None:
         kernel = self._kernel
         signals = case.signals[name]
         has_value = any(isinstance(each.value, int) for each in signals)
         if case not in self._waiting:
             kernel.require(answer is not SignalOutcome.STORED, f"answer: {case} is in no mailbox, but has stored a signal")
             return
-        kernel.require(answer in (None, SignalOutcome.STORED) or has_value, f"answer: {case} waits, but its signal is {answer}")
         signal = Stored(self._moment(), json.loads(data))
-        signals.append(signal)
+        kernel.seen["values replaced"] += answer is SignalOutcome.STORED and bool(signals) and not (has_value or self._drops_unfit(case))
+        is_right = take_signal(signals, signal, answer, self._drops_unfit(case))
+        kernel.require(is_right, f"answer: {case} waits with {signals}, but its signal {signal} is {answer}")
         kernel.seen["early signals"] += not case.begun[name]
         kernel.seen["late signals"] += any(each.due <= signal.at.time for each in case.begun[name])
         kernel.seen["double signals"] += has_value
         kernel.seen["unfit signals"] += isinstance(signal.value, str)
+
+    def _drops_unfit(self, case: Case) -> bool:
+        return self._world.options[case.place[0]].unfit == "letter"
 
     def _stored(self, place: Place, commit: Checkpoint | KeyCommit) -> None:
         seen = self._kernel.seen
@@ -195,7 +199,8 @@ class WaitTruth(StepTruth):
         else:
             seen[f"{wait.kind}s of actors"] += 1
             if wait.kind is EventKind.SIGNAL:
-                self._take_signal(self.by_ticket[wait.target.ticket], wait.name, wait.target.data)
+                answer = SignalOutcome(self.state.actors.asks.outcome(Party(*case.place), wait.id, b"").data.decode())
+                self._take_signal(self.by_ticket[wait.target.ticket], wait.name, wait.target.data, answer)
 
     def _book(self, place: Place, ledger: list[tuple[int, Diary]]) -> None:
         kernel = self._kernel
@@ -230,7 +235,7 @@ class WaitTruth(StepTruth):
             self._kernel.seen["sleeps"] += 1
         else:
             self._kernel.seen["timeouts" if result is None else "values after a timeout" if occurrence else "values"] += 1
-        if result != expected_value(begun, case.signals[act.name]):
+        if result != expected_value(begun, case.signals[act.name], self._drops_unfit(case)):
             self.report(f"signal: {act.name} of {case} gives {result!r} for {begun} and {case.signals[act.name]}")
         if result is None and min(now, self._world.wall() * 1000 + 1) < begun.due:
             self.report(f"early: {act.name} of {case} is due at {begun.due}, but has ended at {now}")

@@ -5,15 +5,14 @@ asks to callees that wait too. Coroutines race and gather these. Actors signal a
 by side, with different times. Signals come early, twice, with values that don't fit, while the call is leaving, around the timeout and late.
 
 `wait_rules` checks that each message ends once, and that no key stays away although it has an outcome or a cancel. A sleep keeps its first
-due time. The first value that fits counts if the node has stored it before the timeout. All attempts see the same values and the same
-`now`, and no waits or signals remain at the end. `wait_bugs.py` has the deliberate bugs.
+due time. A value counts if the node has stored it, or the unfit one that it replaces, before the timeout. All attempts see the same
+values and the same `now`, and no waits or signals remain at the end. `wait_bugs.py` has the deliberate bugs.
 
 Restores, requeues, wrong clocks and the limits of signals are not covered. `make sim` runs this world for every seventh seed.
 """
 
 from __future__ import annotations
 
-import json
 from collections.abc import Collection
 from contextlib import ExitStack
 from functools import partial
@@ -21,6 +20,7 @@ from unittest import mock
 
 from coterie.durable.definition import CallOptions
 from coterie.durable.turns import idling, pauses
+from coterie.state.durable.asks import Party
 from coterie.state.durable.messages import ticket_of
 from coterie.state.durable.repairs import CancelMessage, SignalMessage
 from tests.sim.state.actor_world import CLUSTER_FAULTS, NODE_FAULTS, PROCESS_FAULTS
@@ -33,10 +33,11 @@ from tests.sim.state.order_actors import TIMEOUT
 from tests.sim.state.order_world import BACKOFF, LONGEST_PAUSE, OrderProcess
 from tests.sim.state.wait_actors import AsyncWaiter, BlockingWaiter
 from tests.sim.state.wait_rules import Act, Case, Kind, Stage, WaitTruth
+from tests.sim.waiting import signal_for
 
 SECONDS = (0.0, 0.01, 0.03, 0.1, 0.3, 0.6, 1.5)  # The durations of sleeps, and the timeouts of waits for signals.
 KINDS = (*[Kind.WAIT_FOR] * 4, *[Kind.SLEEP] * 2, *[Kind.ASK] * 2, Kind.STEP, Kind.SIGNAL, Kind.SIGNAL, Kind.CANCEL)
-REMINDER = 0.5  # A wait without a timeout gets a further signal after at most so many seconds.
+REMINDER = 0.5  # A wait without a timeout, or with an unfit value, gets a further signal after at most so many seconds.
 
 
 class WaitProcess(OrderProcess):
@@ -71,7 +72,7 @@ class WaitWorld(AskWorld):
 
     def _options(self, name: str) -> CallOptions:
         has_limit = self._is_async(name) and self.kernel.chance(0.5)
-        return CallOptions(backoff=BACKOFF, timeout=TIMEOUT if has_limit else None)
+        return CallOptions(backoff=BACKOFF, timeout=TIMEOUT if has_limit else None, unfit="letter" if self.kernel.chance(0.4) else "wait")
 
     def run(self) -> None:
         with ExitStack() as stack:
@@ -161,19 +162,19 @@ class WaitWorld(AskWorld):
         for _ in range(0 if case.held_for else kernel.random.choice((0, 1, 1, 2, 3))):
             near = kernel.random.choice((0.0, idling.PATIENCE, idling.PATIENCE, act.seconds or 0.0, kernel.between(0.0, 1.0)))
             kernel.after(near + kernel.between(0.0, 0.012), partial(self._signal, case, act))
-        if act.seconds is None:
-            kernel.after(REMINDER, partial(self._remind, case, act))
+        kernel.after(REMINDER, partial(self._remind, case, act))
 
     def _remind(self, case: Case, act: Act) -> None:
         # A further signal could wake a call that has missed the first one.
         if case.has_ended or any(isinstance(each.value, int) for each in case.signals[act.name]):
             return
-        if case.held_for is None or case.held_for.is_over:
+        is_stuck = bool(case.signals[act.name]) and self.options[case.place[0]].unfit == "wait"
+        if is_stuck or (act.seconds is None and (case.held_for is None or case.held_for.is_over)):
             self._signal(case, act)
         self.kernel.after(self.kernel.between(0.1, REMINDER), partial(self._remind, case, act))
 
     def _signal(self, case: Case, act: Act) -> None:
-        command = SignalMessage(*case.place, act.name, json.dumps(self._new_value()).encode(), ticket=_ticket(case))
+        command = signal_for(Party(*case.place), _ticket(case), act.name, self._new_value())
         self._send(command)
         if self.kernel.chance(0.2):
             self.kernel.after(self.kernel.between(0.0, 0.3), partial(self._send, command))

@@ -2,11 +2,26 @@
 
 from __future__ import annotations
 
+from coterie.proto.call_digests import call_digest
+from coterie.proto.formats import FORMAT_15
 from coterie.state.durable.commands import SendMail
-from coterie.state.durable.journal_values import EventKind, Got, Mark, MarkKind, NodeWait, Notes, PathEvent, PathNote, Run, Target
+from coterie.state.durable.journal_values import (
+    EventKind,
+    Got,
+    Mark,
+    MarkKind,
+    NodeWait,
+    Notes,
+    PathEvent,
+    PathNote,
+    Run,
+    SignalFit,
+    Target,
+)
 from coterie.state.durable.messages import Output
 from coterie.state.durable.paths import failure_id
 from coterie.state.durable.repairs import SignalMessage
+from coterie.state.durable.signals import value_key
 from coterie.state.tables import text_key
 from tests.support.cores.journals import left_in, mail_for
 from tests.support.cores.paths import StrictCalls
@@ -41,8 +56,14 @@ class WaitingCalls(StrictCalls):
 
     def signal(self, party, name, data=b"true", number=0):
         """Signal from outside. Returns the answer or the refusal, if the test gets results."""
-        result = self.carts.do(SignalMessage(*party, name, data, ticket=ticket_for(party, number)))
+        command = SignalMessage(*party, name, data, ticket=ticket_for(party, number))
+        result = self.carts.do(command._replace(digest=call_digest(data)) if self.actors.format >= FORMAT_15 else command)
         return result and result.text
+
+    def judge(self, party, name, data, is_unfit=True):
+        """Report whether the value `data` fits the type of a `wait_for`."""
+        fit = SignalFit(*self.place(party), text_key(name), value_key(Output("reply", "", data)), is_unfit)
+        self.commit(party, notes=Notes(fits=[fit]))
 
     def use(self, party, name):
         self.note(party, PathEvent(EventKind.ENDED, text_key(name), label=name))

@@ -182,7 +182,7 @@ def test_a_used_signal_that_no_longer_fits_is_stuck_and_not_dropped(story):
 
 
 def test_a_dropped_value_reaches_the_test_and_stays_dropped_after_a_deploy(story):
-    helper = story.start(paying(int))
+    helper = story.start(paying(int), unfit="letter")
     story.place()
     with pytest.raises(UndecodablePayload, match="has dropped a value of the signal 'amount'"):
         story.signal("amount", "much")
@@ -191,6 +191,82 @@ def test_a_dropped_value_reaches_the_test_and_stays_dropped_after_a_deploy(story
     assert (story.done, names(story.waiting_for())) == ([], ["amount"])
     story.signal("amount", "little")
     assert story.done == ["pay little"]
+
+
+def paying_in_time(returns):
+    async def version(order):
+        await order.step(f"pay {await order.wait_for('amount', returns, timeout='1h')}")
+        await order.sleep("nap", "1h")
+
+    return version
+
+
+def stuck_with_unfit_value(story, version):
+    helper = story.start(version)
+    story.place()
+    with pytest.raises(UndecodablePayload, match="the value of the signal 'amount' doesn't fit"):
+        story.signal("amount", "much")
+    with pytest.raises(UndecodablePayload, match="send a value that fits"):
+        helper.advance("2h")
+    assert (story.done, [(each.name, each.until) for each in story.waiting_for() if each.kind == "wait_for"]) == ([], [("amount", None)])
+    return helper
+
+
+def test_a_wait_with_an_unfit_value_outlasts_its_timeout_until_another_value_comes(story):
+    stuck_with_unfit_value(story, paying_in_time(int))
+    with pytest.raises(UndecodablePayload):
+        story.signal("amount", 7.5)
+    assert [story.signal("amount", value) for value in (7, 7, 8)] == ["stored", "stored", "conflict"]
+    assert (story.done, names(story.waiting_for())) == (["pay 7"], ["nap"])
+
+
+def test_a_deploy_lets_a_wait_take_its_unfit_value(story):
+    helper = stuck_with_unfit_value(story, paying_in_time(int))
+    story.deploy(paying_in_time(str))
+    helper.advance(0)
+    assert (story.done, story.signal("amount", "little")) == (["pay much"], "conflict")
+
+
+def test_with_letters_a_wait_drops_an_unfit_value_and_times_out(story):
+    helper = story.start(paying_in_time(int), unfit="letter")
+    story.place()
+    with pytest.raises(UndecodablePayload, match="has dropped"):
+        story.signal("amount", "much")
+    helper.advance("1h")
+    assert story.done == ["pay None"]
+
+
+def test_a_cancel_ends_a_wait_with_an_unfit_value(story):
+    story.start(approve)
+    story.place()
+    with pytest.raises(UndecodablePayload):
+        story.signal("approval", "true")
+    with pytest.raises(UndecodablePayload, match="has dropped"):
+        story.cancel()
+    assert (story.done, story.ended) == (["hold", "release"], 1)
+
+
+def test_a_sleep_does_not_win_a_race_against_a_wait_with_an_unfit_value(async_story):
+    async def race(order):
+        tasks = [asyncio.create_task(each) for each in (order.wait_for("amount", int), order.sleep("deadline", "1h"))]
+        done, pending = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        for task in pending:
+            task.cancel()
+        await order.step(f"pay {done.pop().result()}")
+
+    stuck_with_unfit_value(async_story, race)
+    async_story.signal("amount", 7)
+    assert async_story.done == ["pay 7"]
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "answer"),
+    [({0, 8}, {8, 0}, "stored"), ({"a": 1, "b": 2}, {"b": 2, "a": 1}, "stored"), ([0, 8], [8, 0], "conflict"), (True, 1, "conflict")],
+)
+def test_only_another_value_is_a_conflict(story, first, second, answer):
+    story.start(approve)
+    story.place()
+    assert [story.signal("comment", each) for each in (first, second, first)] == ["stored", answer, "stored"]
 
 
 # -- branches -------------------------------------------------------------------------------------------------------------------
@@ -467,7 +543,7 @@ def test_a_dropped_value_does_not_restart_give_up_after(story):
             await result_of(self.node.using(give_up_after="3h").wait_for("go", bool, timeout=None))
         await self.step("gave up")
 
-    helper = story.start(order)
+    helper = story.start(order, unfit="letter")
     story.place()
     for _ in range(2):
         helper.advance("1h")

@@ -5,11 +5,13 @@ import pytest
 from coterie.state.commands import BreakLock, Counted, Done, Progress
 from coterie.state.durable import signals
 from coterie.state.durable.asks import Party
-from coterie.state.durable.commands import ChangeKey, DeleteActor, SendMail
+from coterie.state.durable.commands import ChangeKey, DeleteActor, FireWaits, SendMail
+from coterie.state.durable.full_disks import WaitSearch
 from coterie.state.durable.journal_values import DROPPED, SIGNALLED, EventKind, Notes, Target
 from coterie.state.durable.messages import MAX_SIGNAL, REFUSED, Ask
 from coterie.state.durable.node_waits import SEARCH_STEP
-from coterie.state.durable.repairs import CancelMessage, ChangeLetters, ImportedKey, ImportKeys, SkipMessage
+from coterie.state.durable.repairs import CancelMessage, ChangeLetters, ImportedKey, ImportKeys, SignalMessage, SkipMessage
+from coterie.state.durable.schedule import SIGNAL_GRACE
 from coterie.state.table_kinds import Scope
 from coterie.state.tables import text_key
 from tests.support.cores.journals import ADA, BOB, TILL, mail_for
@@ -117,14 +119,49 @@ def test_a_stopped_wait_gets_no_outcome(calls):
 def test_the_first_value_counts_and_a_repeat_stores_nothing(calls, party):
     assert calls.signal(party, "amount") == "unknown"
     calls.send(party)
-    assert [calls.signal(party, "amount", data) for data in (b"1", b"2", b"1")] == ["stored"] * 3
-    assert len(calls.actors.signals[party.actor]) == 2
+    assert [calls.signal(party, "amount", data) for data in (b"1", b"2", b"1")] == ["stored", "conflict", "stored"]
+    assert len(calls.actors.signals[party.actor]) == 1
     calls.wait_for(party, "amount")
     calls.use(party, "amount")
     assert calls.ending(party, "amount") == (SIGNALLED, b"1")
-    assert [calls.signal(party, "amount", data) for data in (b"1", b"3")] == ["stored", "too_late"]
+    assert [calls.signal(party, "amount", data) for data in (b"1", b"3")] == ["stored", "conflict"]
     calls.finish(party)
     assert (calls.signal(party, "amount", b"1"), calls.left_over()) == ("too_late", [])
+
+
+def test_an_earlier_sender_gets_an_answer_that_it_knows(away):
+    assert away.carts.do(SignalMessage(*ADA, "comment", b"2", ticket=ticket_for(ADA))).text == "too_late"
+
+
+@EITHER
+def test_only_a_value_that_is_reported_as_unfit_can_be_replaced(calls, party):
+    calls.send(party)
+    calls.wait_for(party, "amount")
+    calls.signal(party, "amount", b"0.5")
+    calls.judge(party, "amount", b"0.5")
+    calls.judge(party, "amount", b"0.5", is_unfit=False)
+    assert calls.signal(party, "amount", b"1") == "conflict"
+    calls.judge(party, "amount", b"0.5")
+    calls.carts.fire(2 * HOUR)
+    assert calls.signal(party, "amount", b"1") == "stored"
+    calls.judge(party, "amount", b"0.5")  # This attempt has begun before the second value came.
+    assert (calls.signal(party, "amount", b"2"), calls.ending(party, "amount")) == ("conflict", (SIGNALLED, b"1"))
+    calls.finish(party)
+    assert calls.left_over() == []
+
+
+@pytest.mark.parametrize("comes_first", [False, True])
+def test_an_unfit_value_is_replaced_after_a_requeue(calls, comes_first):
+    calls.send(ADA)
+    calls.wait_for(ADA, "amount")
+    calls.signal(ADA, "amount", b"0.5")
+    calls.judge(ADA, "amount", b"0.5")
+    calls.send(ADA, 1, **calls.give_up(ADA))
+    if not comes_first:
+        calls.judge(ADA, "amount", b"0.5")
+    assert calls.signal(ADA, "amount", b"1", number=1) == "stored"
+    calls.judge(ADA, "amount", b"0.5")
+    assert calls.ending(ADA, "amount") == (SIGNALLED, b"1")
 
 
 def test_a_dropped_value_gives_way_to_the_next_one_and_the_time_stays(away):
@@ -187,6 +224,47 @@ def test_an_actor_may_repeat_a_refused_signal(calls):
     calls.send(TILL)
     calls.signal_from(ADA, TILL, "go")
     assert calls.ending(ADA, "go") == ("", b"stored")
+
+
+# -- full disks -------------------------------------------------------------------------------------------------------------------------
+
+
+def refuse_signals(calls, milliseconds):
+    """Let time pass, and do what the leader does when the disks refuse its timers."""
+    calls.carts.now += milliseconds
+    command = WaitSearch().step(calls.actors, calls.carts.now)
+    calls.carts.do(command)
+    return command
+
+
+def test_a_signal_that_the_disks_have_refused_counts_when_it_is_repeated(away):
+    assert refuse_signals(away, 2 * HOUR) == FireWaits([])
+    away.carts.fire(1)
+    away.carts.fire(SIGNAL_GRACE - 1)
+    away.signal(ADA, "approval")
+    assert away.ending(ADA, "approval") == (SIGNALLED, b"true")
+
+
+def test_a_signal_counts_before_the_leader_knows_that_the_disks_have_room(away):
+    refuse_signals(away, 2 * HOUR)
+    away.signal(ADA, "approval")
+    assert away.ending(ADA, "approval") == (SIGNALLED, b"true")
+
+
+def test_held_waits_end_in_their_order_once_the_senders_have_had_time(calls):
+    calls.send(ADA)
+    calls.send(BOB)
+    calls.sleep(BOB, "nap", 1)
+    calls.sleep(ADA, "deadline", 1)
+    calls.wait_for(ADA, "approval", 2)
+    refuse_signals(calls, HOUR)
+    calls.wait_for(ADA, "comment", 0)
+    assert (calls.ending(BOB, "nap"), len(calls.open_waits(ADA))) == (EXPIRED, 3)
+    calls.carts.fire(1)
+    end = calls.carts.now + SIGNAL_GRACE
+    assert calls.open_waits(ADA) == {"deadline": end, "approval": end + 1, "comment": end + 2}
+    calls.carts.fire(SIGNAL_GRACE + 2)
+    assert [calls.ending(ADA, name) for name in ("deadline", "approval", "comment")] == [EXPIRED] * 3
 
 
 # -- operators --------------------------------------------------------------------------------------------------------------------------
