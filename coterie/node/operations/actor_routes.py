@@ -35,7 +35,6 @@ from coterie.node.operations.state_api import revision_of
 from coterie.proto.call_digests import call_digest
 from coterie.proto.packing import pack
 from coterie.proto.untrusted import decode_base64, dump_json, shown
-from coterie.sdk.payloads.meaning import meaning_of_value
 from coterie.state.codec import decode_result
 from coterie.state.commands import Command, Refused, Stepped
 from coterie.state.durable import call_queries, history_queries, path_queries, row_queries, wait_queries
@@ -498,7 +497,7 @@ def _signal(node: Node, document: Document) -> Procedure[Document]:
     name = check_name("signal", fields.get("signal"))
     try:
         data = compact_json(optional(fields, "data", decode_base64) or b"")
-        digest = call_digest(meaning_of_value(json.loads(data), data))
+        digest = call_digest(json.dumps(json.loads(data), sort_keys=True).encode())
     except ValueError as error:
         raise InvalidRequest(f"data is not JSON: {error}; give the JSON of the signal's value in base64") from None
     if len(data) > MAX_SIGNAL:

@@ -159,28 +159,38 @@ def test_a_method_never_sees_an_outcome_that_a_recovery_has_lost(world, monkeypa
     assert world.done == []
 
 
-def test_a_full_disk_refuses_a_signal_but_lets_a_wait_end(tmp_path, monkeypatch):
+def test_no_wait_times_out_while_a_full_disk_refuses_its_signal(tmp_path, monkeypatch):
     async def story(call):
-        return await call.wait_for("approval", timeout="4s")
+        return await (call.wait_for("approval", timeout="4s") if call.key == "ada" else call.sleep("nap", "4s"))
 
-    def full(path):
-        real = statvfs(path)
-        return SimpleNamespace(f_frsize=real.f_frsize, f_blocks=real.f_blocks, f_bavail=FREE // real.f_frsize)
+    def leave_free(size):
+        def full(path):
+            real = statvfs(path)
+            return SimpleNamespace(f_frsize=real.f_frsize, f_blocks=real.f_blocks, f_bavail=size // real.f_frsize)
 
-    def is_refused():
+        monkeypatch.setattr(os, "statvfs", full)
+
+    def is_refused(send, *arguments):
         try:
-            waiting.address().signal("comment", "soon")
+            send(*arguments)
         except DiskFull as error:
             return "disk" in str(error)
         return False
 
     statvfs = os.statvfs
-    with LocalCluster(1, directory=tmp_path, request_timeout=TIMEOUT) as cluster:
+    with LocalCluster(1, directory=tmp_path, request_timeout=TIMEOUT, disk_reserve=4 * FREE) as cluster:
         waiting = World(cluster["n1"], is_async=False)
         waiting.start(story)
+        signal = waiting.address().signal
         reply = waiting.submit()
         waiting.wait_until_left()
-        monkeypatch.setattr(os, "statvfs", full)
-        eventually(is_refused)
-        assert reply.get() == "None"
-        assert is_refused()
+        sleep = waiting.submit("bob")
+        waiting.wait_until_left("bob")
+        leave_free(FREE)
+        eventually(lambda: is_refused(signal, "comment", "soon"))
+        assert sleep.get() == "None"  # This sleep has begun after the wait, so the timeout is overdue.
+        assert is_refused(signal, "approval", True)
+        leave_free(3 * FREE)
+        eventually(lambda: not is_refused(signal, "approval", True))
+        assert reply.get() == "True"
+        assert is_refused(waiting.send, "eve")

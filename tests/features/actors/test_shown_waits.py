@@ -269,7 +269,7 @@ def test_the_role_read_sees_no_name_or_value_of_an_unfit_signal(node):
     assert not re.search("approval|s3cret", repr(shown_status(node.status(), Role.READ)))
     operator = node.actor_operator(name)
     shown = operator.show(key="ada")
-    assert ([each["name"] for each in shown["waits"]], [each["condition"] for each in shown["outcomes"]]) == (["approval"], ["unfit"])
+    assert ([each["name"] for each in shown["waits"]], [each["outcome"] for each in shown["outcomes"]]) == (["approval"], ["unfit"])
     assert operator.signal("approval", True, key="ada", message_id="1") == {"outcome": "stored"}
     address.signal("delivery", True)
     eventually(lambda: not status_of(node, name).waiting)
