@@ -50,6 +50,15 @@ class WaitNames:
         elif isinstance(wait, StepStart):
             self._steps.discard(wait.name)
 
+    def successor_of(self, wait: NodeWaitStart) -> bytes:
+        """Return the id that the next sleep or `wait_for` of this name will get."""
+        first_id = self._first_id(wait)
+        return numbered(first_id, self._counts[first_id])
+
+    def _first_id(self, wait: NodeWaitStart) -> bytes:
+        target = wait.wanted.target
+        return text_key(*self._call, wait.wanted.kind.value, wait.name, "" if target is None else target.ticket.hex())
+
     def _of_node_wait(self, wait: NodeWaitStart) -> bytes:
         kind = wait.wanted.kind
         target = wait.wanted.target
@@ -57,8 +66,7 @@ class WaitNames:
             raise InvalidRequest(f"this call already has an open {kind.value} {wait.name!r}; give each branch its own name")
         if target is None:
             self._timed.add((kind, wait.name))
-        first_id = text_key(*self._call, kind.value, wait.name, "" if target is None else target.ticket.hex())
-        wait.step = wait.step._replace(id=self._numbered(first_id))
+        wait.step = wait.step._replace(id=self._numbered(self._first_id(wait)))
         return wait.step.id
 
     def _of_step(self, wait: StepStart) -> bytes:

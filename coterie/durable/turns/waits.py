@@ -236,6 +236,8 @@ class Waits(OvertakenWaits):
                 wait.timeout_at = min(cursor.left[wait.id], self._now() + start.timeout)
         if isinstance(start, NodeWaitStart):
             start.was_used = cursor.has_used(wait.id)
+            # The node doesn't learn of a drop if a cancel ends the next wait before its beginning. The path has that wait all the same.
+            start.was_passed = cursor.has_end(wait.id) and not start.was_used and cursor.knows(self._names.successor_of(start))
             if start.wanted.dropped:  # The attempt that has dropped the value may have been lost before its report.
                 self._turn.record_drop()
         # The earlier rules didn't store whether such an ask has timed out, or when a coroutine has cancelled it. So both may happen again.

@@ -246,6 +246,23 @@ def test_a_cancel_ends_a_wait_with_an_unfit_value(story):
     assert (story.done, story.ended) == (["hold", "release"], 1)
 
 
+def test_a_value_that_a_cancel_has_dropped_stays_dropped_during_the_undo(story):
+    async def version(order):
+        with contextlib.suppress(CallCancelled):
+            await order.wait_for("approval")
+        await order.sleep("undo", "1h")
+        await order.step("release")
+
+    helper = story.start(version)
+    story.place()
+    with pytest.raises(UndecodablePayload):
+        story.signal("approval", "true")
+    with pytest.raises(UndecodablePayload, match="has dropped"):
+        story.cancel()
+    helper.advance("1h")
+    assert (story.done, story.ended) == (["release"], 1)
+
+
 def test_a_sleep_does_not_win_a_race_against_a_wait_with_an_unfit_value(async_story):
     async def race(order):
         tasks = [asyncio.create_task(each) for each in (order.wait_for("amount", int), order.sleep("deadline", "1h"))]
