@@ -160,6 +160,7 @@ PARTS: Final = (
     module("chaos-examples/lost-host", "tests.chaos.examples"),
     module("chaos-examples/subscriptions", "tests.chaos.examples.subscriptions", postgres),
     module("chaos-examples/restore", "tests.chaos.examples.restore", postgres),
+    module("chaos-records", "tests.chaos.kept_records"),
     module("chaos-tasks", "tests.chaos.tasks"),
     module("chaos-celery/kills", "tests.chaos.celery_tasks"),
     module("chaos-celery/bad-days", "tests.chaos.celery_tasks.bad_days", root),
