@@ -296,6 +296,8 @@ class HookFailed(CoterieError):
 class BatchFailed(CoterieError):
     """Not all tasks of a batch were stored. Its `__cause__` is the first error.
 
+    A transaction of Django raises it too, after its commit, if a task or a tell that it has held back is not stored.
+
     Attributes:
         stored: The ids of the tasks that are on a quorum's disks, in the order of their calls.
         uncertain: The ids of those that may or may not be. Enqueue them again only with the same id.

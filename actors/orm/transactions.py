@@ -6,7 +6,10 @@ Django's app fills this in at its start, before anything has imported tasks or a
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from importlib import import_module
 from typing import Any, Final
+
+from coterie.actors.host_process.imports import IMPORTING
 
 
 class Transactions:
@@ -21,6 +24,11 @@ class Transactions:
     is_open: Callable[[], bool] | None = None
     # `hold` gives a tell to the caller's transaction, which must `release` it at the commit. It returns False without a transaction.
     hold: Callable[[Any], bool] | None = None
+
+    def connect(self) -> None:
+        """Set `begin` and `in_thread`, for a project that has not installed our app."""
+        with IMPORTING:
+            import_module("coterie.django.transactions").install_for_tasks()
 
 
 TRANSACTIONS: Final = Transactions()

@@ -84,7 +84,7 @@ class Backend(Storage):
         if not waiting:
             return
         outages.start(timeout)
-        deferred.send_all()  # a batch may still hold the message
+        deferred.send_all(uncommitted=False)  # a batch may still hold the message
         watch = outlast_server(self.store().watch(waiting, every=on_message is not None))
         for found in self._news(watch, waiting, timeout, interval or 0.5, on_interval):
             latest = {}

@@ -47,6 +47,7 @@ class CoterieConfig(AppConfig):
         for name in SWITCHES:
             switch(name)  # raises if the setting is invalid
         query_threads()  # likewise
+        cache_checks.refuse_shared_default()
         if loading.in_worker():  # before `watch`, which imports `django.core.wsgi`
             preloads.preload()
         after_import("freezegun", preloads.preload)  # an import under a frozen clock would keep the false classes

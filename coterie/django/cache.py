@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, cast
 
 import pykka
 from asgiref.sync import sync_to_async
+from django.conf import settings
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
@@ -26,6 +27,7 @@ from coterie.actors.errors import ConfigError, CoterieError, InvalidRequest, Pay
 from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.runtime.arguments import warn_once
 from coterie.actors.runtime.durations import LONGEST
+from coterie.django.cache_checks import refuse_shared_default
 from coterie.django.cache_keys import Pattern, escaped, is_shortened, listable, stored_key
 from coterie.mesh.cache.bounds import COUNTS, checked_name
 from coterie.transport.interruptions import raise_if_interrupted
@@ -115,6 +117,8 @@ class Cache(BaseCache):
         options = params.get("OPTIONS", {})
         self._ignores_errors = bool(options.get("IGNORE_EXCEPTIONS"))
         self._name = name_in(location)
+        if not location and settings.configured:  # The settings may have changed since the app has checked them.
+            refuse_shared_default()
         reverse = params.get("REVERSE_KEY_FUNCTION") or _original_key
         self._original_key = reverse if callable(reverse) else import_string(reverse)
         self._decodes = bool((options.get("CONNECTION_POOL_KWARGS") or {}).get("decode_responses"))

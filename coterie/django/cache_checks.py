@@ -45,8 +45,21 @@ def check_options(**_: Any) -> list[checks.CheckMessage]:
     return found
 
 
-def check_locations(**_: Any) -> list[checks.CheckMessage]:
-    """Warn of entries of CACHES that name the same cache."""
+def refuse_shared_default() -> None:
+    """Raise ImproperlyConfigured if an entry without a LOCATION shares its cache."""
+    # Most projects need no import of a backend for this.
+    others = [each for each in settings.CACHES.values() if not str(each.get("BACKEND")).startswith("django.")]
+    if len(others) < 2 or all(each.get("LOCATION") for each in others):
+        return
+    for same in _aliases_by_cache():
+        if len(same) > 1 and not all(settings.CACHES[alias].get("LOCATION") for alias in same):
+            raise ImproperlyConfigured(
+                f"CACHES: without a LOCATION, {' and '.join(map(repr, same))} are one cache, and would read and clear each other's keys; "
+                'give each its own LOCATION, such as its alias, or give all "LOCATION": "django" to keep sharing'
+            )
+
+
+def _aliases_by_cache() -> list[list[str]]:
     aliases: dict[str, list[str]] = {}
     for alias, params in settings.CACHES.items():
         if _is_ours(params.get("BACKEND")):
@@ -54,13 +67,18 @@ def check_locations(**_: Any) -> list[checks.CheckMessage]:
 
             with contextlib.suppress(ImproperlyConfigured):  # the backend reports that
                 aliases.setdefault(name_in(params.get("LOCATION", "")), []).append(alias)
+    return list(aliases.values())
+
+
+def check_locations(**_: Any) -> list[checks.CheckMessage]:
+    """Warn of entries of CACHES that name the same cache."""
     return [
         checks.Warning(
             f"The CACHES {' and '.join(map(repr, same))} are one cache, so clear() on one empties all, whatever their KEY_PREFIX.",
             hint="Give each its own LOCATION, such as its alias.",
             id="coterie.W106",
         )
-        for same in aliases.values()
+        for same in _aliases_by_cache()
         if len(same) > 1
     ]
 

@@ -32,7 +32,7 @@ def our_backends(setting: str) -> dict[str, Mapping[str, Any]]:
 
 def switch(name: str) -> bool:
     """Return one of `SWITCHES`. Raises ImproperlyConfigured."""
-    value = lower_keys("COTERIE", getattr(settings, "COTERIE", {})).get(name, False)
+    value = lower_keys("COTERIE", getattr(settings, "COTERIE", {})).get(name, name == ON_COMMIT)
     if not isinstance(value, bool):
         raise ImproperlyConfigured(f"settings.COTERIE: {name.upper()} must be True or False, got {value!r:.80}")
     return value

@@ -27,10 +27,15 @@ if TYPE_CHECKING:
 
 def install() -> None:
     """Let tasks and tells wait for the transactions of Django."""
-    if TRANSACTIONS.begin is not _begin:
-        TRANSACTIONS.begin, TRANSACTIONS.in_thread = _begin, _in_thread
+    install_for_tasks()
     TRANSACTIONS.is_open = _is_open
     TRANSACTIONS.hold = _hold_tell
+
+
+def install_for_tasks() -> None:
+    """Let tasks wait for the transactions of Django, also in a project without our app."""
+    if TRANSACTIONS.begin is not _begin:
+        TRANSACTIONS.begin, TRANSACTIONS.in_thread = _begin, _in_thread
 
 
 def checked(name: str, on_commit: object) -> bool:

@@ -222,7 +222,8 @@ class Decorators:
             keep: How long the result and the `id` stay after the task's end. None: an hour, and the id at least 20 hours from its first use.
             grace: Time for an attempt to finish when its process stops gracefully.
             ttl: Time after which another process gets a task if its host has died or is cut off.
-            on_commit: Whether `enqueue` inside a transaction of Django waits for the commit. None: as the project's settings say.
+            on_commit: Whether `enqueue` inside a transaction of Django waits for the commit. None: it does, unless the project sets
+                `ON_COMMIT` to False.
             priority, expires: The defaults for `Task.using`.
         """
         with IMPORTING:

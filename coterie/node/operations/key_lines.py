@@ -368,7 +368,7 @@ def _with_calendar(timer: _Timer, cron: str, data: bytes) -> TimerChange:
     if timer.every:
         raise ValueError(f'its timer {timer.name!r} has both "every" and "cron"')
     try:
-        schedule = schedules.cron(cron, timer.tz)
+        schedule = schedules.cron(cron, timer.tz, is_stored=True)
     except InvalidRequest as error:
         raise ValueError(f"its timer {timer.name!r} has {error}") from None
     headers = (

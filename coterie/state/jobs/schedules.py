@@ -18,7 +18,7 @@ from cronsim import CronSim, CronSimError
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.runtime import durations
-from coterie.actors.runtime.arguments import trimmed, warn_once
+from coterie.actors.runtime.arguments import trimmed
 
 ALWAYS: Final = "always"
 SECOND, MINUTE, DAY = 1000, 60_000, 86_400_000  # milliseconds
@@ -79,17 +79,22 @@ def every(interval: object) -> str:
     return f"every {text}"
 
 
-def cron(expression: str, tz: str | tzinfo = "UTC") -> str:
+def cron(expression: str, tz: str | tzinfo = "UTC", *, is_stored: bool = False) -> str:
     """Return the schedule for a cron expression in `tz`. Raises InvalidRequest.
 
     Schedules are stored in the log, so the result uses only spellings that every version of coterie reads alike.
+
+    Args:
+        is_stored: Whether the expression belongs to a timer that already exists, which may have a step beyond its field.
     """
     if not isinstance(expression, str):
         raise InvalidRequest(f"cron={expression!r:.80}: give text such as '0 3 * * *', or use every= for an interval")
     written = " ".join(trimmed(expression).split())
     fields = re.sub(r" ?, ?", ",", _without_alias(written)).split()
     if len(fields) == len(_FIELDS):
-        fields = [_usual_field(text, field, written) for text, field in zip(fields, _FIELDS, strict=True)]
+        if not is_stored:
+            _check_steps(fields, written)
+        fields = [_usual_field(text, field) for text, field in zip(fields, _FIELDS, strict=True)]
     text = f"cron {' '.join(fields)} {zone_name(tz)}"
     parse(text)
     return text
@@ -106,19 +111,23 @@ def _without_alias(written: str) -> str:
     return _ALIASES.get(written.lower(), written)
 
 
-def _usual_field(text: str, field: _Field, written: str) -> str:
+def _check_steps(fields: list[str], written: str) -> None:
+    for text, field in zip(fields, _FIELDS, strict=True):
+        for step in re.findall(r"/([0-9]{1,9})", text):
+            if int(step) > field.last - field.first + 1:
+                raise InvalidRequest(
+                    f"cron={written!r}: a step starts again in each round of the {field.unit}, so this would not run every {step} {field.unit}; "
+                    "use every= for such an interval, or name the times without a step"
+                )
+
+
+def _usual_field(text: str, field: _Field) -> str:
     """Rewrite `?`, whole names, and ranges that pass the end of the field."""
     if text == "?" and field.unit in ("days", "weekdays"):
         return "*"
     for word in re.findall(r"[A-Za-z]{4,}", text):
         if any(name.startswith(word.upper()) for name in field.names):
             text = text.replace(word, word[:3], 1)
-    for step in re.findall(r"/([0-9]{1,9})", text):
-        if int(step) > field.last - field.first + 1:
-            warn_once(
-                f"cron={written!r}: a step starts again in each round of the {field.unit}, so the job does not run every {step} {field.unit}; "
-                "use every= for such an interval"
-            )
     return ",".join(_usual_range(term, field) for term in text.split(","))
 
 

@@ -1,7 +1,7 @@
 """Tasks that are checked and have their id, but are sent later or never.
 
 A batch and a database transaction each put a *hold* on such a task. The task is sent when its last hold is released, and never after
-a holder has dropped it. A caller who asks about the task can't wait for that, so it sends the task at once.
+a holder has dropped it. A caller who asks about the task sends it at once, unless its transaction may still roll back.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 from coterie.actors.errors import BatchFailed, IdConflict, Indeterminate, InvalidRequest, Overloaded, UnknownTask, describe
 from coterie.actors.host_process import forks
 from coterie.actors.host_process.imports import IMPORTING
+from coterie.actors.orm.databases import in_atomic_block, queries_are_in_transaction
 from coterie.actors.orm.transactions import TRANSACTIONS
 from coterie.actors.runtime import LightFuture, gather
 from coterie.sdk.calls.run import CURRENT
@@ -52,6 +53,8 @@ class Deferred:
         self.queue = command.task if is_celery(command.task) else ""  # Only a Celery task has a queue here, which is passed to `refusal`.
         # A holder that is not notified of rollbacks sets this callback. If it returns False, the task counts as dropped.
         self.wanted: Callable[[], bool] = lambda: True
+        # A transaction sets this callback. While it returns True, no question about the task may send it.
+        self.awaits_commit: Callable[[], bool] = lambda: False
         # This says why the task was not stored, or may not be. It is None while the task is held, and once the task is stored.
         self.error: BaseException | None = None
         self.when_stored: list[Callable[[], object]] = []  # These callbacks run in the thread that has sent the task. They must not raise.
@@ -78,6 +81,11 @@ class Deferred:
         """Whether the cluster has confirmed the task."""
         return self._settled.done and self.error is None
 
+    def uncommitted(self) -> Enqueue | None:
+        """Return the command while the task waits for a commit, and otherwise None."""
+        unsent = self._unsent[:]
+        return self._stamp(unsent[0]) if unsent and self.awaits_commit() else None
+
     def hold(self) -> None:
         """Keep the task back until one more `release`."""
         self._holds.append(None)
@@ -95,7 +103,7 @@ class Deferred:
         If an earlier attempt had an open outcome, the cluster can tell, so this raises nothing.
         """
         self._cancelling, held = to_cancel, self.held
-        ahead = self._ahead() if self._key and held else []
+        ahead = [each for each in self._ahead() if not each.awaits_commit()] if self._key and held else []
         yield from _sending([*ahead, self])
         if self.error is not None and (held or not isinstance(self.error, Indeterminate)):
             raise self.error
@@ -241,6 +249,8 @@ def _join_batch(tasks: list[Deferred]) -> bool:
 
 def defer(create: Callable[[], Deferred], on_commit: bool | None) -> Deferred | None:
     """Give a task to the caller's batch and transaction. Returns None without either."""
+    if TRANSACTIONS.begin is None and on_commit is not False and in_atomic_block():
+        TRANSACTIONS.connect()
     if on_commit and TRANSACTIONS.begin is None:
         raise InvalidRequest('on_commit=True needs the transactions of Django; add "coterie.django" to INSTALLED_APPS')
     transaction = TRANSACTIONS.begin(on_commit) if TRANSACTIONS.begin is not None and on_commit is not False else None
@@ -263,6 +273,11 @@ def defer(create: Callable[[], Deferred], on_commit: bool | None) -> Deferred | 
 
 async def adefer[T](call: Callable[[], T], on_commit: bool | None) -> T:
     """Run a call that uses `defer`, for a coroutine."""
+    if on_commit is None:
+        if not await queries_are_in_transaction():  # Most coroutines need no other thread.
+            return call()
+        if TRANSACTIONS.begin is None:
+            TRANSACTIONS.connect()
     deferred: T = call() if TRANSACTIONS.in_thread is None else await TRANSACTIONS.in_thread(on_commit, call)
     return deferred
 
@@ -280,24 +295,28 @@ def release(tasks: Sequence[Deferred]) -> None:
     Raises:
         BatchFailed: Some were not stored. Each of these has its `error`.
     """
-    run(_releasing(tasks))
+    run(_releasing(tasks, passes_refusals=True))
 
 
-def send_all() -> None:
+def send_all(uncommitted: bool = True) -> None:
     """Send the held tasks of this process now. Raises BatchFailed.
 
     Those of another attempt or run stay held, since that one ends its own transaction.
+
+    Args:
+        uncommitted: Whether to send those too that wait for a commit, as the helpers for tests do.
     """
     tasks = [task for task in _all_pending() if task._run is None or task._run is _running()]
+    tasks = [task for task in tasks if uncommitted or not task.awaits_commit()]
     run(_sending(tasks))
     _check_stored(tasks)
 
 
-def _releasing(tasks: Sequence[Deferred]) -> Steps:
+def _releasing(tasks: Sequence[Deferred], passes_refusals: bool = False) -> Steps:
     for task in tasks:
         del task._holds[-1:]
     free = [task for task in tasks if not task._holds]
-    yield from _sending(free)
+    yield from _sending(free, passes_refusals)
     _check_stored(free)
 
 
@@ -344,11 +363,14 @@ class _Request(NamedTuple):
     settled: LightFuture
 
 
-def _sending(tasks: Sequence[Deferred]) -> Steps:
+def _sending(tasks: Sequence[Deferred], passes_refusals: bool = False) -> Steps:
     """Send tasks in order, and wait until each is stored or has its error.
 
     Several requests are under way at once, so that they share entries of the log. After a change of the leader, one may overtake
     another. So a request waits for the earlier ones that have one of its keys.
+
+    Args:
+        passes_refusals: Whether the later tasks are sent although the cluster has no room for one, which may concern only its function.
     """
     left, under_way = deque(tasks), deque[_Request]()
     error: BaseException | None = None  # This is the first error that the remaining tasks would get too.
@@ -360,8 +382,8 @@ def _sending(tasks: Sequence[Deferred]) -> Steps:
                 len(under_way) >= WINDOW or under_way[0].settled.done or any(not keys.isdisjoint(each.keys) for each in under_way)
             ):
                 yield under_way[0].settled
-                errors = (task.error for task in under_way.popleft().tasks if not isinstance(task.error, (InvalidRequest, IdConflict)))
-                error = error or next(filter(None, errors), None)
+                errors = (task.error for task in under_way.popleft().tasks)
+                error = error or next((each for each in errors if _stops_others(each, passes_refusals)), None)
             if error is not None:
                 break
             if (request := _send_next(left)) is not None:
@@ -383,6 +405,11 @@ def _sending(tasks: Sequence[Deferred]) -> Steps:
     yield from duplicates.reporting(
         [duplicates.Duplicate(task.name, task.id, task._node, task._is_caller) for task in sent if task._is_duplicate]
     )
+
+
+def _stops_others(error: BaseException | None, passes_refusals: bool) -> bool:
+    is_refusal = isinstance(error, Overloaded) and error.reason == "tasks_full"
+    return not (error is None or isinstance(error, (InvalidRequest, IdConflict)) or (passes_refusals and is_refusal))
 
 
 def _send_next(left: deque[Deferred]) -> _Request | None:

@@ -54,7 +54,8 @@ class TaskResult[R]:
     """A task in the cluster. `enqueue` and `cluster.task_result(id)` return one.
 
     Each method asks the cluster. Those that begin with `a` are the same for asyncio.
-    If a batch or a transaction still holds the task back, each method sends it first.
+    If a batch or the transaction of a `TestCase` still holds the task back, each method sends it first.
+    While the task waits for another transaction, it counts as `waiting` or `delayed`, and `result` raises.
 
     Attributes:
         id: The id of the task.
@@ -83,12 +84,14 @@ class TaskResult[R]:
             timeout: How long to wait. None: without a limit.
 
         Raises:
+            InvalidRequest: The task still waits for the commit of its transaction.
             TaskFailed: The task has failed for good. `TaskCancelled` is a subclass.
             TaskTimeout: The task has not ended in time. It continues. Without an answer at the end, this is also a `NoQuorum` or `Overloaded`.
             AlreadyApplied: The task has succeeded and its id still counts, but its result has gone.
             UnknownTask: The cluster has no such task, or no longer keeps anything of it.
         """
         until = _deadline(timeout)
+        self._refuse_uncommitted()
         self._send()
         with waits.Wait(waits.waiter(self._maker), blocks=True) as wait:
             while True:
@@ -106,6 +109,7 @@ class TaskResult[R]:
         import asyncio  # The import costs nothing here, because the caller has already loaded asyncio.
 
         until = _deadline(timeout)
+        self._refuse_uncommitted()
         await self._asend()
         with waits.Wait(waits.waiter(self._maker), blocks=False) as wait:
             while True:
@@ -126,6 +130,8 @@ class TaskResult[R]:
         return self._record().state
 
     def _record(self) -> TaskRecord:
+        if (held := self._uncommitted()) is not None:
+            return held
         self._send()
         return self._polled(self._found(self._ask(StateRead("task", pack((self.id,))))))
 
@@ -134,6 +140,8 @@ class TaskResult[R]:
         return (await self._arecord()).state
 
     async def _arecord(self) -> TaskRecord:
+        if (held := self._uncommitted()) is not None:
+            return held
         await self._asend()
         return self._polled(self._found(await self._aask(StateRead("task", pack((self.id,))))))
 
@@ -167,6 +175,21 @@ class TaskResult[R]:
         """Cancel the task. See `cancel`."""
         await self._asend(to_cancel=True)
         return self._eager is None and decode_result((await self._aask(self._cancellation(force))).result) == Counted(1)
+
+    def _uncommitted(self) -> TaskRecord | None:
+        """Return what the cluster would know of a task that waits for a commit."""
+        task = self._deferred or deferred.find(self.id)
+        if task is None or (command := task.uncommitted()) is None:
+            return None
+        state: TaskState = "delayed" if command.due > command.time else "waiting"
+        return TaskRecord(0, command.id, command.task, command.arguments, state, command.time, command.due, label=command.label)
+
+    def _refuse_uncommitted(self) -> None:
+        if (task := self._uncommitted()) is not None:
+            raise InvalidRequest(
+                f"task {task.label or task.name} ({task.id}) is sent only when its transaction commits, so it can't have a result yet; "
+                "wait for it after the atomic block, or give its function on_commit=False"
+            )
 
     def _send(self, to_cancel: bool = False) -> None:
         if (task := self._deferred or deferred.find(self.id)) is not None:

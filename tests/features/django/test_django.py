@@ -259,7 +259,7 @@ def test_the_backend_for_django_tasks(project: Project) -> None:
 
 
 def test_tasks_wait_for_the_commit(project: Project) -> None:
-    assert "Ran 16 tests" in project.manage("test", "shop.commits")
+    assert "Ran 20 tests" in project.manage("test", "shop.commits")
 
 
 def test_tells_wait_for_the_commit(project: Project) -> None:

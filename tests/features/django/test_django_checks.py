@@ -36,6 +36,19 @@ for engine in ("cached_db", "db", "signed_cookies", "missing"):
     assert warnings(ENGINES + engine) == []
 settings.SILENCED_SYSTEM_CHECKS = ["coterie.W102"]
 assert warnings(ENGINES + "cache", deploy=False) == []
+from django.apps import apps
+from django.core.cache import caches
+from django.core.exceptions import ImproperlyConfigured
+for location in "", "coterie://":
+    settings.CACHES["pages"] = {"BACKEND": "coterie.django.Cache", "LOCATION": location}
+    for refused in apps.get_app_config("coterie").ready, lambda: caches.create_connection("ours"):
+        try:
+            refused()
+        except ImproperlyConfigured as error:
+            assert "'ours' and 'pages' are one cache" in str(error)
+        else:
+            raise AssertionError("two caches share their keys")
+settings.CACHES["ours"]["LOCATION"] = "django"
 for location, ids in ("coterie:///django", ["coterie.W106"]), ("pages", []):
     settings.CACHES["pages"] = {"BACKEND": "coterie.django.Cache", "KEY_PREFIX": "pages", "LOCATION": location}
     assert [each.id for each in warnings(ENGINES + "db") if "'ours' and 'pages'" in each.msg] == ids

@@ -9,7 +9,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import IntegrityError, connection, transaction
 from django.test import TestCase, TransactionTestCase, override_settings
 
-from coterie import NoQuorum, PayloadTooLarge, UnknownTask
+from coterie import BatchFailed, IdConflict, InvalidRequest, NoQuorum, PayloadTooLarge, UnknownTask
 from coterie.django import cluster
 from coterie.testing import run_delayed_tasks, wait_for_tasks
 
@@ -106,14 +106,24 @@ class Commits(Observing, TransactionTestCase):
             last = tasks.echo.enqueue(4)
         assert (self.sent, self.stored(last)) == ([1, 2, 3, 4], [True])
 
-    def test_asking_for_a_result_sends_its_task_at_once(self):
-        with transaction.atomic():
-            asked, other, native = tasks.echo.enqueue(1), tasks.echo.enqueue(2), tasks.patient.enqueue("a")
+    def test_asking_about_a_task_does_not_send_it(self):
+        with rolled_back():
+            asked, native = tasks.echo.enqueue(1), tasks.patient.using(key="k").enqueue("a")
+            later = tasks.patient.using(delay="1h", id="later").enqueue("a")
             asked.refresh()
-            assert (native.result(60), self.stored(asked, other)) == ("a", [True, False])
+            assert (asked.status, asked.args, native.status(), native.progress()) == ("READY", [1], "waiting", None)
+            assert cluster.task_result("later").status() == async_to_sync(later.astatus)() == "delayed"
+            self.assertRaisesRegex(InvalidRequest, "after the atomic block", native.result)
+            self.assertRaisesRegex(InvalidRequest, "after the atomic block", async_to_sync(native.aresult))
+            assert tasks.patient.using(key="k").enqueue("b").cancel()
+        assert (self.stored(asked, native, later), self.sent) == ([False] * 3, [])
+
+    def test_waiting_for_all_tasks_sends_them(self):
+        with transaction.atomic():
+            result = tasks.echo.enqueue(2)
             wait_for_tasks(cluster, 60)
-            assert tasks.echo.get_result(other.id).return_value == [[2], {}]
-        assert self.sent == [1, 2]
+            assert tasks.echo.get_result(result.id).return_value == [[2], {}]
+        assert self.sent == [2]
 
     def test_waiting_leaves_the_transaction_of_a_running_task_alone(self):
         tasks.entered.clear()
@@ -131,23 +141,25 @@ class Commits(Observing, TransactionTestCase):
             with transaction.atomic():
                 return self.stored(*(task.enqueue("a") for task in (tasks.echo, tasks.native, tasks.patient, tasks.hasty)))
 
-        assert sent_at_once() == [False, True, False, True]
-        with with_options(ON_COMMIT=False), override_settings(COTERIE={"ON_COMMIT": True}):
+        assert sent_at_once() == [False, False, False, True]
+        with override_settings(COTERIE={"ON_COMMIT": False}):
+            assert sent_at_once() == [False, True, False, True]
+        with with_options(ON_COMMIT=False):
             assert sent_at_once() == [True, False, False, True]
         with override_settings(TASKS={"default": {"BACKEND": "coterie.django.TaskBackend", "ENQUEUE_ON_COMMIT": False}}):
-            assert sent_at_once() == [True, True, False, True]
+            assert sent_at_once() == [True, False, False, True]
         with with_options(ON_COMMIT="no"), self.assertRaisesRegex(ImproperlyConfigured, "True or False, got 'no'"):
             tasks.echo.enqueue()
 
     def test_a_coroutine_joins_the_transaction_of_its_caller(self):
         @async_to_sync
         async def enqueue():
-            return await tasks.echo.aenqueue(), await tasks.patient.aenqueue("a")
+            return await tasks.echo.aenqueue(), await tasks.patient.aenqueue("a"), await tasks.native.aenqueue("a")
 
         with transaction.atomic():
             results = enqueue()
-            assert self.stored(*results) == [False, False]
-        assert self.stored(*results, *enqueue()) == [True] * 4
+            assert self.stored(*results) == [False] * 3
+        assert self.stored(*results, *enqueue()) == [True] * 6
 
     def test_a_request_with_atomic_requests(self):
         with mock.patch.dict(connection.settings_dict, ATOMIC_REQUESTS=True):
@@ -174,17 +186,37 @@ class Commits(Observing, TransactionTestCase):
         with transaction.atomic():
             assert self.stored(tasks.echo.enqueue()) == [True]
 
-    def test_a_task_that_is_lost_after_the_commit_is_named(self):
-        later = []
+    def test_a_task_that_is_lost_after_the_commit_raises_once_the_other_callbacks_have_run(self):
         cluster.start()
         broken = mock.patch.object(type(cluster), "ref", mock.PropertyMock(side_effect=NoQuorum("no leader")))
-        with self.assertLogs("coterie.django", "ERROR") as logged, broken, transaction.atomic():
+        with self.assertRaises(BatchFailed) as raised, transaction.atomic():
+            Group.objects.create(name="staff")
+            transaction.on_commit(broken.start)
             results = tasks.echo.enqueue(), tasks.patient.enqueue("a")
-            transaction.on_commit(lambda: later.append("ran"))
-        for line, name, result in zip(logged.output, ("shop.tasks.echo", "patient"), results, strict=True):
-            assert f"{name} ({result.id}) is lost" in line and "no leader" in line, line
-        assert (later, self.sent) == (["ran"], [])
+            transaction.on_commit(broken.stop)
+            last = tasks.echo.enqueue("last")
+        error = raised.exception
+        for name, result in zip(("shop.tasks.echo", "patient"), results, strict=True):
+            assert f"{name} ({result.id}) is lost: its transaction has committed" in str(error), error
+        assert (error.stored, error.uncertain, error.not_stored) == ([last.id], [], [result.id for result in results])
+        assert isinstance(error.__cause__, NoQuorum)
+        assert (self.sent, Group.objects.count()) == (["last"], 1)
         self.assertRaises(NoQuorum, results[1].result, 60)
+
+    def test_a_loss_is_logged_if_a_callback_raises_too(self):
+        cluster.start()
+        broken = mock.patch.object(type(cluster), "ref", mock.PropertyMock(side_effect=NoQuorum("no leader")))
+        with self.assertLogs("coterie.django", "ERROR") as logged, self.assertRaises(Failure), broken, transaction.atomic():
+            result = tasks.echo.enqueue()
+            transaction.on_commit(fail)
+        assert f"({result.id}) is lost" in logged.output[0]
+
+    def test_a_conflict_of_ids_raises_its_own_error_after_the_commit(self):
+        tasks.patient.using(id="taken").enqueue("a")
+        with self.assertRaisesRegex(IdConflict, "has committed"), transaction.atomic():
+            tasks.native.using(id="taken").enqueue("b")
+            other = tasks.native.enqueue("c")
+        assert self.stored(other) == [True]
 
     def test_a_task_whose_sending_is_interrupted_is_named(self):
         cluster.start()
@@ -205,6 +237,14 @@ class InTheTransactionOfATest(Observing, TestCase):
         assert self.stored(result) == [False]
         wait_for_tasks(cluster, 60)
         assert (tasks.echo.get_result(result.id).status, self.sent) == ("SUCCESSFUL", [1])
+
+    def test_asking_sends_a_task(self):
+        with transaction.atomic():
+            assert tasks.patient.enqueue("inside").result(60) == "inside"
+            result = tasks.native.enqueue("a")
+        assert self.stored(result) == [False]
+        result.status()
+        assert self.stored(result) == [True]
 
     def test_running_delayed_tasks_sends_them(self):
         later = tasks.patient.using(delay="1h").enqueue("later")

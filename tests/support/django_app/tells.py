@@ -6,7 +6,7 @@ from asgiref.sync import async_to_sync, sync_to_async
 from django.db import transaction
 from django.test import TestCase, TransactionTestCase
 
-from coterie import AsyncActorAddress, AsyncClusterActor, ClusterActor, HandlerFailed, Indeterminate, InvalidRequest
+from coterie import AsyncActorAddress, AsyncClusterActor, BatchFailed, ClusterActor, HandlerFailed, Indeterminate, InvalidRequest
 from coterie.django import cluster
 from coterie.sdk import actor_call
 from coterie.testing import LocalActor
@@ -116,18 +116,18 @@ class Tells(WithNotes, TransactionTestCase):
             async_to_sync(tell)()
         assert self.read() == []
 
-    def test_a_lost_tell_is_logged_and_the_others_arrive(self):
-        with self.assertLogs("coterie.django", "ERROR") as logs, transaction.atomic():
+    def test_a_lost_tell_raises_and_the_others_arrive(self):
+        with self.assertRaisesRegex(BatchFailed, "'nobody' is lost"), transaction.atomic():
             cluster.actor_named("nobody").using(on_commit=True).tell(1)
             self.waiting.tell(Notes.add, ["kept"])
-        assert "'nobody' is lost" in logs.output[0]
         assert self.read() == ["kept"]
 
     def test_an_uncertain_tell_is_named_and_needs_a_check_before_a_repeat(self):
         uncertain = mock.patch.object(type(self.waiting), "_submit", side_effect=Indeterminate("no answer"))
-        with self.assertLogs("coterie.django", "ERROR") as logs, uncertain, transaction.atomic():
+        with self.assertRaises(BatchFailed) as raised, uncertain, transaction.atomic():
             self.waiting.using(message_id="note-7").tell(Notes.add, ["private"])
-        (line,) = logs.output
+        assert raised.exception.uncertain == ["note-7"]
+        line = str(raised.exception)
         assert "a tell of 'add()' with the id 'note-7' to" in line and "may be lost" in line and "may still arrive" in line
         assert "Send it again" not in line and "private" not in line
 

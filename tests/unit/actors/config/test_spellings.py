@@ -19,7 +19,7 @@ from coterie.cli.choice import Choice
 from coterie.cli.run import ignored_variables
 from coterie.cli.tls import make_files
 from coterie.node.maintenance.configuration import parse_peers
-from coterie.state.jobs.schedules import cron
+from coterie.state.jobs.schedules import cron, parse
 from coterie.transport import logs
 from coterie.transport.tokens import Role, TokenFile, TokenFileError, line_of, read_token
 
@@ -166,11 +166,14 @@ def test_another_dialect_is_refused_with_the_way_to_write_it(written, remedy):
         cron(written)
 
 
-def test_a_step_beyond_its_field_gets_a_warning(warnings):
+def test_a_step_beyond_its_field_is_refused_unless_its_timer_is_stored():
     cron("*/60 */24 * * *")
-    assert warnings() == ""
-    assert cron("*/90 * * * *") == "cron */90 * * * * UTC"
-    assert "does not run every 90 minutes; use every=" in warnings()
+    with pytest.raises(InvalidRequest, match="would not run every 90 minutes; use every="):
+        cron("*/90 * * * *")
+    with pytest.raises(InvalidRequest, match="every 36 hours"):
+        cron("0 1,2-20/36 * * *")
+    assert cron("*/90 * * * *", is_stored=True) == "cron */90 * * * * UTC"
+    assert parse("cron */90 * * * * UTC").after(0) == 3_600_000
 
 
 @pytest.mark.parametrize(
