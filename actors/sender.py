@@ -51,6 +51,8 @@ class Attempt:
 
 # Pass this variable on to any new context in which the attempt's code continues.
 current: Final[ContextVar[Attempt | None]] = ContextVar("coterie_attempt", default=None)
+# A library that runs tasks itself adds a function, which returns the sender and the mark of the caller's attempt, or None.
+OTHER_ATTEMPTS: Final[list[Callable[[], tuple[str, bytes] | None]]] = []
 
 
 def current_sender() -> str:
@@ -66,5 +68,6 @@ def digest_of_caller(meaning: bytes) -> bytes:
     """Return the digest of a call with an id that the running code makes now."""
     attempt = current.get()
     if attempt is None:
-        return call_digests.call_digest(meaning)
+        other = next(filter(None, (find() for find in OTHER_ATTEMPTS)), ("", b""))
+        return call_digests.call_digest(meaning, *other)
     return call_digests.call_digest(meaning, attempt.sender, attempt.mark)

@@ -10,6 +10,7 @@ import contextlib
 import enum
 import logging
 import math
+import os
 import sys
 import time
 from collections.abc import Callable
@@ -18,10 +19,12 @@ from typing import Final
 
 from celery import current_app, signals
 
+from coterie.actors import sender
 from coterie.actors.errors import describe
 from coterie.actors.host_process.frame_names import expect
 from coterie.celery import stopping, time_limits
 from coterie.celery.process import UNAVAILABLE
+from coterie.proto.call_digests import ATTEMPT
 from coterie.sdk.accepted import awaiting_outcomes
 from coterie.state import work_origin
 
@@ -83,7 +86,17 @@ def in_task() -> bool:
     return work_origin.continues() or current_app.current_worker_task is not None
 
 
+def _attempt() -> tuple[str, bytes] | None:
+    """Name the running task, so that its retry may repeat an id with other arguments."""
+    task = current_app.current_worker_task if _has_worker() else None
+    if task is None:
+        return None
+    # Each attempt has a new request.
+    return f"task {task.request.id}", vars(task.request).setdefault("_coterie_attempt", os.urandom(ATTEMPT))
+
+
 work_origin.IN_TASK.append(in_task)
+sender.OTHER_ATTEMPTS.append(_attempt)
 
 
 def _occasion() -> _Occasion | None:

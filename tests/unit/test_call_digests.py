@@ -73,3 +73,15 @@ def test_only_another_attempt_of_the_same_sender_may_change_its_call():
     assert conflicts(first, in_the_same_attempt)
     assert conflicts(first, of_another_task)
     assert conflicts(first, digest_of_caller(b"b"))
+
+
+def test_a_retry_of_a_celery_task_is_another_attempt(monkeypatch):
+    celery = pytest.importorskip("celery")
+    monkeypatch.setattr("coterie.celery.continuing._has_worker", lambda: True)
+
+    @celery.Celery(set_as_current=False).task
+    def send():
+        return digest_of_caller(b"a"), digest_of_caller(b"b")
+
+    (first, in_the_same_attempt), (_, in_a_retry), (_, of_another_task) = (send.apply(task_id=each).result for each in "112")
+    assert [conflicts(first, each) for each in (in_the_same_attempt, in_a_retry, of_another_task)] == [True, False, True]
