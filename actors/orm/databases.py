@@ -176,8 +176,12 @@ def in_atomic_block() -> bool:
     return not all(getattr(block, "_from_testcase", False) for block in blocks)
 
 
-async def queries_are_in_transaction() -> bool:
-    """Return whether a coroutine's queries would join an open transaction."""
+async def queries_are_in_transaction(asks_request: bool = False) -> bool:
+    """Return whether a coroutine's queries would join an open transaction.
+
+    Args:
+        asks_request: Whether to ask the thread of an ASGI request too, which serves only that request.
+    """
     sync: Any = sys.modules.get("asgiref.sync")
     if "django.db" not in sys.modules or not hasattr(sync, "ThreadSensitiveContext"):
         return False
@@ -186,7 +190,9 @@ async def queries_are_in_transaction() -> bool:
     # Any other thread may be busy, and the caller must not wait for it.
     context = sync.SyncToAsync.thread_sensitive_context.get(None)
     executor = None if context is None else sync.SyncToAsync.context_to_thread_executor.get(context)
-    return isinstance(executor, CallExecutor) and executor.in_transaction
+    if isinstance(executor, CallExecutor):
+        return executor.in_transaction
+    return asks_request and executor is not None and bool(await sync.sync_to_async(in_atomic_block)())
 
 
 def query_threads() -> int:

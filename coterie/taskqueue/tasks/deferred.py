@@ -274,7 +274,7 @@ def defer(create: Callable[[], Deferred], on_commit: bool | None) -> Deferred | 
 async def adefer[T](call: Callable[[], T], on_commit: bool | None) -> T:
     """Run a call that uses `defer`, for a coroutine."""
     if on_commit is None:
-        if not await queries_are_in_transaction():  # Most coroutines need no other thread.
+        if not await queries_are_in_transaction(asks_request=True):  # Most coroutines need no other thread.
             return call()
         if TRANSACTIONS.begin is None:
             TRANSACTIONS.connect()

@@ -61,7 +61,7 @@ class Reader(AsyncClusterActor[None]):
 async def block(left: int) -> int:
     return await sync_to_async(lambda: left and 1 + block.enqueue(left - 1).result(30))()
 
-@cluster.task(concurrency=8)
+@cluster.task(concurrency=8, on_commit=False)
 async def transact(left: int) -> bool:
     atomic = transaction.atomic()
     await sync_to_async(atomic.__enter__)()
@@ -463,7 +463,7 @@ def test_a_transaction_keeps_its_turn_while_another_coroutine_of_its_call_waits(
 
 
 READ_WAIT_WRITE = """
-@task
+@cluster.task(retries=0, concurrency=8, on_commit=False)
 async def price() -> None:
     assert await asyncio.to_thread(call_waits.wait, 20)
     await write_one.aenqueue()

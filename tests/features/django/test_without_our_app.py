@@ -5,8 +5,8 @@ import sys
 from pathlib import Path
 
 PROGRAM = """
-import contextlib, django, pytest
-from asgiref.sync import async_to_sync
+import asyncio, contextlib, django, pytest
+from asgiref.sync import ThreadSensitiveContext, async_to_sync, sync_to_async
 from django.conf import settings
 from django.db import transaction
 from coterie import Cluster, UnknownTask
@@ -22,6 +22,15 @@ with contextlib.suppress(LookupError), transaction.atomic():
     tasks = [async_to_sync(charge.aenqueue)(1), charge.enqueue(2)]
     assert [task.status() for task in tasks] == ["waiting"] * 2
     raise LookupError
+
+async def view():
+    async with ThreadSensitiveContext():
+        block = transaction.atomic()
+        await sync_to_async(block.__enter__)()
+        tasks.append(await charge.aenqueue(3))
+        await sync_to_async(block.__exit__)(LookupError, LookupError(), None)
+
+asyncio.run(view())
 for task in tasks:
     with pytest.raises(UnknownTask, match="rolled back"):
         task.status()
