@@ -51,6 +51,8 @@ BUDGET_HEADER: Final = "\x1fb"  # the budget that the rows of its class had reac
 # The sending process, a line break and the `message_id`. In a command, the first message has the process for all. Every version hides
 # this name, and no mailbox has another use for it. Only an actor with a history gets the next two in its place.
 ORIGIN_HEADER: Final = ORDER_HEADER
+# The `ChosenId` of a message with a `message_id`. It shares the name of a header of ticks, which have no id, so that 0.11.0 hides it too.
+CALL_HEADER: Final = PLAN_HEADER
 MESSAGE_ID_HEADER: Final = "\x1fi"  # the `message_id` of an actor's message, for its history
 # No version copies these two into a dead letter, because they begin like `ORDER_HEADER`.
 PROCESS_HEADER: Final = "\x1fop"  # the process that has sent a message

@@ -644,7 +644,7 @@ ACTOR_DROPPED: Final = Kind(
     "actor_dropped",
     WORK,
     WARNING,
-    "An actor has dropped a tell, because another method had used its `message_id`. The warning stays for 15 minutes.",
+    "An actor has dropped a tell, because another method had used its `message_id`. Only 0.11.0 does so. The warning stays for 15 minutes.",
     "Give each message its own id, and send the dropped one again.",
 )
 ACTOR_UNUSED: Final = Kind(
@@ -654,6 +654,13 @@ ACTOR_UNUSED: Final = Kind(
     "An actor may have repeated an effect, decided a race anew, or left a message half done. The warning stays for 15 minutes.",
     "Check the state and the effects that the warning names, and follow the warning. "
     "Keep keys, methods and names of steps the same in each attempt, as with `self.node.uuid`.",
+)
+MESSAGE_IDS_FULL: Final = Kind(
+    "message_ids_full",
+    WORK,
+    WARNING,
+    "The remembered ids of actors' messages fill 80 % of their budget. Beyond the budget, the oldest go before their 20 hours are over.",
+    "Omit the `message_id` of asks that only read, or give the busiest classes a shorter `keep`.",
 )
 ACTOR_REPLIES_EVICTED: Final = Kind(
     "actor_replies_evicted",

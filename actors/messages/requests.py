@@ -332,6 +332,7 @@ class RegisterOptions(TypedDict, total=False):
     row_budget: int | str | None
     history: Duration | None
     history_budget: int | str | None
+    keep: Duration | None
     timeout: Duration | None
 
 
@@ -368,6 +369,8 @@ class RegisterHandler(Request[bool]):
         row_budget: For a class with rows, the size that those of all its keys may have, such as "10GiB". None: 1 GiB.
         history: For a class, how long the cluster keeps a record of each finished message, such as "7d". None: it keeps no history.
         history_budget: The size of that history, beyond which the oldest records go. None: 256 MiB.
+        keep: For a class, how long a `message_id` and its reply last after their message has ended. None: the id lasts 20 hours from
+            its first use, and the reply ten minutes.
         timeout: For an `AsyncClusterActor`, the time after which a call is cancelled, and has failed. None: no limit.
 
     Raises:
@@ -391,6 +394,7 @@ class RegisterHandler(Request[bool]):
     row_budget: int | None = attrs.field(default=None, kw_only=True, converter=as_size, metadata=_LOCAL)
     history: float | None = attrs.field(default=None, kw_only=True, converter=to_seconds, metadata=_LOCAL)
     history_budget: int | None = attrs.field(default=None, kw_only=True, converter=as_size, metadata=_LOCAL)
+    keep: float | None = attrs.field(default=None, kw_only=True, converter=to_seconds, metadata=_LOCAL)
     timeout: float | None = attrs.field(default=None, kw_only=True, converter=to_seconds, metadata=_LOCAL)
     # The library sets this for a handler that continues. It maps each topic to the seq of its next record.
     seen: dict[str, int] | None = attrs.field(default=None, kw_only=True)

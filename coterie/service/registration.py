@@ -477,6 +477,8 @@ def check_arguments(message: RegisterHandler) -> None:
         raise InvalidRequest("row_budget is an option of a class with rows; register the class, or leave it out")
     if (message.history, message.history_budget) != (None, None) and not is_actor_class(message.ref):
         raise InvalidRequest("history is an option of a class, whose messages the cluster stores; register the class, or leave it out")
+    if message.keep is not None and not is_actor_class(message.ref):
+        raise InvalidRequest("keep is an option of a class, whose messages the cluster stores; register the class, or leave it out")
     for option in ("backoff", "max_backoff", "timeout", "concurrency"):
         if getattr(message, option) is not None and not is_actor_class(message.ref):
             raise InvalidRequest(f"{option} is an option of a class; register the class, or use the node's repl_attempts and repl_retry")

@@ -440,7 +440,7 @@ class Declined(_Result, frozen=True, tag=8):
 
     Attributes:
         places: It was full, unless `reused` or `limited` has the place too.
-        reused: {place: why}, if another method has used the `message_id`. `places` has the asks among them too.
+        reused: {place: why}, if another call has used the `message_id`. `places` has the asks among them too.
         limited: {place: "mailbox" or "line"}, for the asks that their `AskLimit` has refused. "rows", for a tell at the budget.
     """
 

@@ -58,7 +58,7 @@ from coterie.state.durable.repairs import SignalMessage
 from coterie.state.formats import FormatGate
 from coterie.state.jobs import reports as job_reports
 from coterie.state.leading import DELAY, Leading
-from coterie.state.limit_warnings import evicted_replies, reached_limits
+from coterie.state.limit_warnings import crowded_message_ids, evicted_replies, reached_limits
 from coterie.state.limits import SetLimits
 from coterie.state.locks import LockGranted
 from coterie.state.messages import (
@@ -175,7 +175,7 @@ class StateCore:
         elif isinstance(message, GetTasks):
             report = task_reports.report(self.state, int(self._ports.wall() * 1000))
             warnings = (*report.warnings, *self._stores.warnings(self._ports.now()), *reached_limits(self.state))
-            warnings += tuple(evicted_replies(self.state, self._ports.wall()))
+            warnings += (*evicted_replies(self.state, self._ports.wall()), *crowded_message_ids(self.state))
             warnings += tuple(self.state.actors.function_letters.warnings())
             reply.set(
                 report._replace(warnings=warnings, stores=store_reports.report(self.state.stores), largest=tuple(largest_uses(self.state)))

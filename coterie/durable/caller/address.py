@@ -33,7 +33,7 @@ from coterie.durable.encoding.call_waits import CallWait, call_wait_of
 from coterie.durable.encoding.methods import read_call
 from coterie.durable.encoding.mistakes import no_attribute
 from coterie.durable.encoding.names import check_actor_name, check_key
-from coterie.durable.encoding.outputs import mail_of
+from coterie.durable.encoding.outputs import from_outside, mail_of
 from coterie.durable.encoding.replies import replies_of, reply_decoder
 from coterie.durable.encoding.signals import encode_signal, ticket_for
 from coterie.durable.following.positions import StatePosition
@@ -113,7 +113,8 @@ class _Address(Generic[M_contra, R_co, S_co, A_co]):
 
         Args:
             timeout: Maximum seconds to wait. The default is `Config.request_timeout`.
-            message_id: The actor handles one message with this id, until ten minutes after it has handled the first.
+            message_id: The actor handles one message with this id in 20 hours, or within the `keep` of its class. Another method or other
+                arguments with the same id raise IdConflict.
             on_commit: Whether a `tell` inside a transaction of Django waits for the commit. Without a choice, a `tell` there raises
                 InvalidRequest, and an `ask` warns.
         """
@@ -139,7 +140,7 @@ class _Address(Generic[M_contra, R_co, S_co, A_co]):
             warn_of_bypass("the cluster's own actor_named(…).ask", "self.node.actor_named(…).ask")
         elif message_id is None:
             refuse_bypass("the cluster's own actor_named(…).tell", "self.node.actor_named(…).tell")
-        mail = mail_of(self.name, content, message_id, self._cls, self.key, keep, asks)
+        mail = mail_of(self.name, content, message_id, self._cls, self.key, keep, asks, from_outside)
         if (own := numbers.of_message(self.name, self._cls, content)).numbering:
             if self._blocks and self._waits and not self._on_commit:
                 own.check(self._link, seconds)
@@ -290,6 +291,7 @@ class ActorAddress(_Address[M_contra, R_co, S_co, A_co]):
         Raises:
             TypeError: The arguments don't fit the method.
             InvalidRequest, PayloadTooLarge, Overloaded, NoQuorum, DiskFull: The message was not sent.
+            IdConflict: The `message_id` stands for another call, so this one was not sent.
             Indeterminate: The actor may still handle the message. Repeat it only with the same `message_id`.
         """
         content, options = read_call(args, kwargs, ("timeout", "message_id"))
@@ -329,7 +331,7 @@ class ActorAddress(_Address[M_contra, R_co, S_co, A_co]):
         Raises:
             DeadlineExceeded: The actor may still handle the message. A repeat with the same `message_id` waits for that message.
             HandlerFailed: The actor raised an error, or doesn't know the message. A subclass that it raises arrives as itself.
-            AlreadyApplied: The actor has handled the message, but the cluster has no reply.
+            AlreadyApplied: The actor has handled the message, but the cluster has no reply. A reply stays for ten minutes, or for `keep`.
         """
         content, options = read_call(args, kwargs, ("block", "timeout", "message_id"))
         blocks = options.pop("block", True)

@@ -19,6 +19,7 @@ from coterie.actors.errors import (
     AlreadyApplied,
     CoterieError,
     DeadlineExceeded,
+    IdConflict,
     Indeterminate,
     InvalidRequest,
     NoQuorum,
@@ -45,9 +46,7 @@ from coterie.state.durable.key_queries import decode_key, needs_retry
 from coterie.state.durable.messages import ID_TIME, MAX_DATA, UNTIL_RETRY, Mail, Output, key_in, size_of
 from coterie.state.durable.replies import decode_actor, decode_outcomes, lost_to_damage, unknown_actor
 from coterie.state.messages import StateRead, outcomes_of, request
-from coterie.transport.logs import Log
 
-_log: Final = Log("coterie.actors")
 ATTEMPT: Final = 5.0  # One request to the node may take this many seconds.
 LAST_ATTEMPT: Final = 0.5  # A refused call gives up this many seconds before its deadline, so that its caller learns the cause.
 # This many seconds before the deadline of a stored call, the mailer reads why the actor doesn't answer. With a short timeout, the mailer
@@ -394,12 +393,8 @@ class Mailer:
         reused = result.reused if isinstance(result, Declined) else {}
         for place, (call, before) in enumerate(calls.items()):
             call.stored = place not in declined
-            # A call of another method already has this `message_id`, so no attempt has stored this ask.
-            if place in reused and call.mail.asks:
-                self._end(call, InvalidRequest(reused[place]))
-            elif place in reused:
-                _log.warning("%s", reused[place])
-                self._end(call, None)
+            if place in reused:  # Another call already has this `message_id`, so no attempt has stored this one.
+                self._end(call, IdConflict(reused[place]))
             elif limited.get(place) == "rows":
                 call.sent_at = before
                 self._refuse(call, over_budget(call.actor))
@@ -452,8 +447,7 @@ class Mailer:
                 self._end(call, output)
             elif call.mail.ticket in outcomes and consistency != "local":
                 # Only a linearizable read proves that there is no reply. In a local read, the node may just be replaying its log.
-                text = "it was first sent with tell, or the reply has expired"
-                self._end(call, AlreadyApplied(f"the actor {call.actor!r} has handled the message, but there is no reply: {text}"))
+                self._end(call, no_reply(call.actor))
         # Only callers that wait are expected to send again. One thread may hold many futures, so futures say nothing about further
         # messages.
         self._await_callers([call for call in calls if call.waits and call.mail.ticket in outcomes])
@@ -507,6 +501,12 @@ def _too_slow(call: Call, in_line: bool) -> Overloaded:
     return Overloaded(
         f"{subject} has more asks than it can answer in time, so nothing was sent; retry later or with a longer timeout, and {remedy}",
         reason="too_slow",
+    )
+
+
+def no_reply(actor: str) -> AlreadyApplied:
+    return AlreadyApplied(
+        f"the actor {actor!r} has handled the message, but there is no reply: it was first sent with tell, or the reply has expired"
     )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import reprlib
 import time
 from collections.abc import Callable
@@ -12,16 +13,18 @@ from coterie.actors.errors import InvalidRequest, PayloadTooLarge, describe
 from coterie.actors.messages import Publish, PublishMany
 from coterie.actors.messages.fields import as_id, is_one_record
 from coterie.actors.replication.publish_checks import check_name, check_topic, enriched, too_large
+from coterie.actors.sender import digest_of_caller
 from coterie.actors.tracing import current_context, headers_of
-from coterie.durable.encoding.digests import digest_of
+from coterie.durable.encoding.digests import digest_of, meaning_for_id
 from coterie.durable.encoding.methods import encode_content
 from coterie.durable.encoding.names import check_actor_name
+from coterie.proto.call_digests import call_digest
 from coterie.proto.dead_letter import PARTIAL, letter_headers
-from coterie.proto.record_batch import CLASS_HEADER, KEY_HEADER, MAX_NAME, ORIGIN_HEADER
+from coterie.proto.record_batch import CALL_HEADER, CLASS_HEADER, KEY_HEADER, MAX_NAME, ORIGIN_HEADER
 from coterie.sdk import payloads
 from coterie.sdk.record_ids import with_digest
 from coterie.state import codec
-from coterie.state.durable.messages import ID_MARGIN, ID_TIME, MAILBOX, MAX_DATA, Ask, Mail, Output, ticket_of
+from coterie.state.durable.messages import ID_MARGIN, ID_TIME, MAILBOX, MAX_DATA, Ask, ChosenId, Mail, Output, label_in, ticket_of
 from coterie.state.messages import DeliveryRules
 from coterie.state.tasks.commands import Enqueue
 
@@ -48,13 +51,35 @@ class Enqueued(NamedTuple):
 Sent = Publish | PublishMany | Tell | Enqueued
 
 
+def _of_caller(meaning: bytes) -> ChosenId:
+    return ChosenId(digest_of_caller(meaning))
+
+
+def _of_commit(meaning: bytes) -> ChosenId:
+    # Only one attempt commits its tells, so they need no excuse for other arguments, not even after an ask of an earlier attempt.
+    return ChosenId(call_digest(meaning))
+
+
+def from_outside(meaning: bytes) -> ChosenId:
+    """Describe a call that its mailer may transmit more than once."""
+    return ChosenId(digest_of_caller(meaning), os.urandom(6))
+
+
 def mail_of(
-    name: str, content: object, message_id: object, cls: type | None = None, key: str = "", keep: int = 0, asks: bool = False
+    name: str,
+    content: object,
+    message_id: object,
+    cls: type | None = None,
+    key: str = "",
+    keep: int = 0,
+    asks: bool = False,
+    describe_call: Callable[[bytes], ChosenId] = _of_caller,
 ) -> Mail:
     """Encode a message or a call. Raises InvalidRequest or PayloadTooLarge.
 
     Args:
         keep: See `Mail`. A `message_id` has its own time.
+        describe_call: Gets the meaning of a message with a `message_id`.
     """
     data, headers = encode_content(cls, content)
     if key:
@@ -62,7 +87,9 @@ def mail_of(
     if message_id is None:
         return Mail(data, _traced(headers), b"", keep, asks)
     text = check_name("message_id", as_id(message_id))
-    return Mail(data, _traced((headers or {}) | {ORIGIN_HEADER: f"\n{text}"}), ticket_of(name, text, key), ID_TIME + ID_MARGIN, asks)
+    chosen = describe_call(label_in(headers).encode(errors="replace") + meaning_for_id(content, data))
+    headers = (headers or {}) | {ORIGIN_HEADER: f"\n{text}", CALL_HEADER: str(chosen)}
+    return Mail(data, _traced(headers), ticket_of(name, text, key), ID_TIME + ID_MARGIN, asks)
 
 
 def ask_of(sent: Tell) -> Ask:
@@ -74,7 +101,7 @@ def ask_of(sent: Tell) -> Ask:
 def outputs_of(sent: Sent, rules: DeliveryRules) -> list[Output]:
     """Encode what an actor sends. Raises InvalidRequest or PayloadTooLarge."""
     if isinstance(sent, Tell):
-        mail = mail_of(check_actor_name(sent.name), sent.message, sent.message_id, sent.cls, sent.key)
+        mail = mail_of(check_actor_name(sent.name), sent.message, sent.message_id, sent.cls, sent.key, describe_call=_of_commit)
         return [Output("tell", sent.name, mail.data, mail.headers, None, mail.ticket, mail.keep)]
     if isinstance(sent, Enqueued):
         return [Output("enqueue", sent.command.task, codec.encode(sent.command)[1])]

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, Self, Unpack, cast, ov
 import attrs
 import pykka
 
-from coterie.actors.errors import AlreadyApplied, InvalidRequest
+from coterie.actors.errors import InvalidRequest
 from coterie.actors.messages import Publish, RegisterHandler
 from coterie.actors.messages.requests import RegisterOptions
 from coterie.actors.runtime import LightFuture
@@ -22,6 +22,7 @@ from coterie.durable.actor import StatefulActor
 from coterie.durable.call.rows import K, V
 from coterie.durable.caller.address import ActorAddress
 from coterie.durable.caller.followers import Follower
+from coterie.durable.caller.mailer import no_reply
 from coterie.durable.caller.rows import RowReader
 from coterie.durable.definition import ActorClass, Offer, read_state
 from coterie.durable.encoding.call_waits import CallWait
@@ -297,7 +298,7 @@ class _LocalAddress(ActorAddress[M_contra, R_co, S_co]):
     def _reply_in(self, outcomes: bytes) -> Output:
         (outcome,) = decode_outcomes(outcomes).values()
         if outcome is None:
-            raise AlreadyApplied(f"the actor {self.name!r} has handled a tell with this message_id, so there is no reply")
+            raise no_reply(self.name)
         if outcome.kind == "error":
             raise error_of(self.name, outcome)
         return outcome

@@ -14,15 +14,17 @@ from types import SimpleNamespace
 from typing import Any, Final
 
 from coterie.actors.commands.progress import CommandProgress
-from coterie.actors.errors import DeadlineExceeded, InvalidRequest
+from coterie.actors.errors import CoterieError, DeadlineExceeded, IdConflict, InvalidRequest
 from coterie.actors.runtime import LightFuture
 from coterie.durable.caller.mailer import over_budget
+from coterie.durable.definition import CallOptions
 from coterie.durable.encoding.call_waits import CallWait, call_wait_of
 from coterie.durable.running.tenure import LOG
 from coterie.durable.testing.local_clock import LocalClock, Origin
 from coterie.durable.testing.repeats import Points
 from coterie.proto import dead_letter
 from coterie.proto.formats import NEWEST_FORMAT
+from coterie.proto.record_batch import CALL_HEADER
 from coterie.state import codec, commands
 from coterie.state.durable import commands as actors
 from coterie.state.durable import row_queries
@@ -47,6 +49,7 @@ NAME: Final = "local"  # The node and its only process have this name.
 RULES: Final = DeliveryRules(letters="coterie.local/refused")  # Dead letters go to a topic to which no application publishes.
 UNLIMITED: Final = 1 << 20  # This number is the limit for actors and for the slots of keys. No test should reach it.
 MAX_STALLS: Final = 1000  # A test fails once this many timers in a row have set a timer that was due at once. See `Origin.stalls`.
+DEFAULTS: Final = CallOptions()
 FIRE_TIMERS: Final = codec.encode(actors.FireTimers())
 
 
@@ -90,7 +93,7 @@ class LocalNode:
         self.ranks: dict[tuple[str, str, str], int] = {}
         self.numbers = itertools.count(1)
         self.tokens: dict[str, int] = {}  # This dict holds the fencing token of each actor's lock, by the actor's name.
-        self._row_budgets: dict[str, int] = {}  # This dict holds the `row_budget` of each class in bytes, by the actor's name.
+        self._options: dict[str, CallOptions] = {}  # This dict holds the options of each class, by the actor's name.
         self._topics: dict[str, str] = {}  # This dict holds the topic pattern of each actor that subscribes to topics.
         self._seqs: Counter[str] = Counter()  # This counter holds the latest sequence number of each topic.
         self.records: dict[str, deque[Message]] = {}  # Each actor has yet to handle these records of its topics.
@@ -119,7 +122,7 @@ class LocalNode:
         if self.table.outbox:
             for order, (output, *_) in enumerate(self.table.outbox):
                 if output.target == RULES.letters:
-                    self.errors.append(InvalidRequest((output.headers or {})[dead_letter.PREFIX + "reason"]))
+                    self.errors.append(_error_for_letter(output.headers or {}))
                 elif output.kind == "publish":
                     self.publish(output, order)
             self.do(actors.SentOutbox(self.table.sent + len(self.table.outbox), 0, 0))
@@ -155,8 +158,8 @@ class LocalNode:
 
     # -- turns ------------------------------------------------------------------------------------------------------------------
 
-    def register(self, name: str, keyed: bool, topics: str, row_budget: int = 0) -> None:
-        self._row_budgets[name] = row_budget
+    def register(self, name: str, keyed: bool, topics: str, options: CallOptions = DEFAULTS) -> None:
+        self._options[name] = options
         self.lock(name, KEYS if keyed else PREFIX)
         self.do(SetLimits())  # This command comes after the lock, so that the first fencing token is 1.
         self.do(actors.BEGIN_FORMAT[NEWEST_FORMAT]())
@@ -167,8 +170,8 @@ class LocalNode:
         elif topics:
             self._topics[name] = topics
 
-    def deploy(self, name: str, keyed: bool, row_budget: int = 0) -> None:
-        self._row_budgets[name] = row_budget
+    def deploy(self, name: str, keyed: bool, options: CallOptions = DEFAULTS) -> None:
+        self._options[name] = options
         if keyed:
             self.store_keys(name)
 
@@ -181,7 +184,8 @@ class LocalNode:
 
     def store_keys(self, name: str, *steps: actors.KeyCommit) -> None:
         command = actors.KeyCommits(name, KEYS + name, self.tokens[name], UNLIMITED, list(steps), RULES.letters)
-        self.do(command._replace(keeps_outcomes=True, reads=NEWEST_FORMAT, finish=True, row_budget=self._row_budgets[name]))
+        options = self._options[name]
+        self.do(command._replace(keeps_outcomes=True, reads=NEWEST_FORMAT, finish=True, row_budget=options.row_budget, keep=options.keep))
 
     def take_grant(self, party: Party) -> GrantedKey | None:
         name = party.actor
@@ -196,15 +200,13 @@ class LocalNode:
     # -- messages ---------------------------------------------------------------------------------------------------------------
 
     def send(self, name: str, mail: Mail) -> None:
-        """Add a message of the test. Raises InvalidRequest or Overloaded."""
+        """Add a message of the test. Raises IdConflict, InvalidRequest or Overloaded."""
         self.clock.begin_message()
         self.entry += 1
         if isinstance(result := self.do(actors.SendMail(name, [without_margin(mail)])), commands.Declined):
             if result.limited:
                 raise over_budget(name)
-            if mail.asks:
-                raise InvalidRequest(result.reused[0])
-            LOG.warning("a tell was dropped: %s", result.reused[0])
+            raise IdConflict(result.reused[0])
 
     def cancel(self, command: CancelMessage) -> CancelOutcome:
         """Raises InvalidRequest."""
@@ -365,6 +367,13 @@ class LocalNode:
             self.clock.now = min(self.clock.now + MAX_STEP, end) if self.table.receipts.expiring else end
             self.table.receipts.follow(self.clock.now / 1000)
             self.table.receipts.expire(sys.maxsize)
+
+
+def _error_for_letter(headers: dict[str, str]) -> CoterieError:
+    """Return the error for a send that the cluster has made a dead letter."""
+    reason = headers[dead_letter.PREFIX + "reason"]
+    has_lost_id = CALL_HEADER in headers and dead_letter.LETTER_TICKET not in headers
+    return IdConflict(reason) if has_lost_id else InvalidRequest(reason)
 
 
 def without_margin[Item: (Mail, Output)](item: Item) -> Item:

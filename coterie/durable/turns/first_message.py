@@ -244,6 +244,8 @@ class FirstMessage(Batching):
         if self._runs is not None or self._has_journal(message) or verdict is Verdict.RETRY:
             self._reports.fail("cancelled" if waits is not None and waits.is_own_cancel(error) else "failed", describe(error))
             self._reports.traceback = "" if is_refusal(error) else traceback_without_text(error)
+        if is_deliberate(error) and not message.topic:
+            self.batch().notes().rejected.append(message.seq)
         match verdict:
             case Verdict.ANSWER:
                 self._report_half_done(message, error)

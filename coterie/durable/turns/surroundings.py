@@ -34,6 +34,7 @@ class Surroundings(NamedTuple):
     history: int = 0
     # The class's limit for the size of its history, in bytes. 0 selects the default, `HISTORY_BUDGET`.
     history_budget: int = 0
+    keep: int | None = None  # The class's `keep` option in milliseconds. Only format 15 has it.
     # This text ends the log line about a finding, such as an unused outcome, and says where the cluster has recorded that finding.
     where_to_look: str = ""
     # This function returns True once format 15 has begun, so that no node of 0.11.0 remains.

@@ -8,12 +8,15 @@ from __future__ import annotations
 
 from collections import Counter
 
-from coterie.actors.errors import InvalidRequest
+from coterie.actors.errors import IdConflict, InvalidRequest
 from coterie.durable.turns.adopted_asks import AdoptedAsks
 from coterie.durable.turns.asks import Asked, Beginning, NodeWaitStart, StepStart
 from coterie.durable.turns.cursor import Cursor
-from coterie.state.durable.messages import key_in
+from coterie.proto.call_digests import UNKNOWN
+from coterie.state.durable.messages import Ask, ChosenId, key_in, label_in
 from coterie.state.durable.paths import numbered
+from coterie.state.durable.receipts import FirstCall
+from coterie.state.durable.replies import id_is_used
 from coterie.state.tables import text_key
 
 
@@ -31,11 +34,12 @@ class WaitNames:
         self._meanings = {(each.kind, each.digest): each.meaning for each in entries.values() if each.callee and each.meaning}
         self._adopted = AdoptedAsks(call, entries) if cursor.is_adopted else None
         self._counts: Counter[bytes] = Counter()
+        self._ids: dict[bytes, FirstCall] = {}  # The first ask with each `message_id`, by its ticket.
         self._steps: set[str] = set()  # The names of the steps that are open, or have a result.
         self._timed: set[tuple[str, str]] = set()  # The kinds and names of the open sleeps and waits for signals.
 
     def identify(self, wait: Beginning) -> bytes:
-        """Give a wait the id of its entry, and return its own id. Raises InvalidRequest."""
+        """Give a wait the id of its entry, and return its own id. Raises CoterieError."""
         if isinstance(wait, NodeWaitStart):
             return self._of_node_wait(wait)
         return self._of_ask(wait) if isinstance(wait, Asked) else self._of_step(wait)
@@ -90,6 +94,7 @@ class WaitNames:
         ask = wait.ask
         kind = text_key(ask.actor, key_in(ask.mail.headers), wait.name)
         if ask.mail.ticket:
+            self._refuse_other_use(ask)
             # All asks with one `message_id` share an entry, so the callee's answer outlasts the cluster's memory of that id.
             wait.ask = ask._replace(id=text_key(*self._call, kind.hex(), ask.mail.ticket.hex()), digest=b"")
             return self._numbered(wait.ask.id)
@@ -99,6 +104,15 @@ class WaitNames:
         wait.ask = ask._replace(id=ask_id, digest=ask.digest if stored is None else stored.digest)
         wait.meaning = meaning
         return ask_id
+
+    def _refuse_other_use(self, ask: Ask) -> None:
+        """Raise IdConflict if this attempt has used an ask's id for another call."""
+        # The cluster can't tell. It doesn't see an ask that the journal answers, and an earlier attempt may have sent the first ask.
+        label = label_in(ask.mail.headers)
+        digest = (ChosenId.of(ask.mail) or ChosenId(UNKNOWN)).digest
+        first = self._ids.setdefault(ask.mail.ticket, FirstCall(label, digest))
+        if first.differs_from(label, digest):
+            raise IdConflict(id_is_used(ask.actor, first.label, label))
 
     def _numbered(self, first_id: bytes) -> bytes:
         """Return `first_id` for its first use, and another id for each further one."""

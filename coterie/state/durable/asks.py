@@ -12,7 +12,7 @@ from typing import Final, NamedTuple, Protocol
 
 import msgspec
 
-from coterie.proto.formats import FORMAT_11, FORMAT_14
+from coterie.proto.formats import FORMAT_11, FORMAT_14, FORMAT_15
 from coterie.state.durable.grants import Clock
 from coterie.state.durable.messages import (
     CHANGED,
@@ -21,13 +21,16 @@ from coterie.state.durable.messages import (
     NO_OUTCOME,
     REFUSED,
     Ask,
+    ChosenId,
+    Mail,
     Output,
+    final_error,
     key_in,
     label_in,
     method_in,
 )
-from coterie.state.durable.receipts import Receipts, Settled
-from coterie.state.durable.replies import fields_in, id_is_used
+from coterie.state.durable.receipts import FirstCall, Receipts, Settled
+from coterie.state.durable.replies import ActorRecord, fields_in, id_is_used
 from coterie.state.table_kinds import REBUILT, Kind, Scope
 from coterie.state.tables import Table, Tables, number_key, pack, text_key
 
@@ -68,6 +71,7 @@ class OpenAsk(msgspec.Struct, array_like=True, eq=False):
     waits: bool = False
     starts: bool = False  # This is true if the ask comes from `on_start` of a named actor.
     label: str | None = None  # The method or class of the ask's message (see `label_in`), or None before format 11.
+    call: bytes = b""  # The digest of an ask with a `message_id` (see `call_digests`), from format 15 on.
 
 
 class Answer(NamedTuple):
@@ -111,6 +115,8 @@ class Directory(Protocol):
     receipts: Receipts
 
     def refusal_for(self, name: str, headers: dict[str, str] | None) -> str: ...
+    def __getitem__(self, name: str, /) -> ActorRecord: ...
+    def check_repeat(self, actor: ActorRecord, mail: Mail, drops: bool) -> str | None: ...
     def token_of(self, party: Party) -> int: ...
     def reply_is_queued(self, name: str, ticket: bytes) -> bool: ...
     def hurry(self, party: Party) -> None: ...
@@ -219,19 +225,25 @@ class Asks:
         new.starts = ask.starts
         label = label_in(mail.headers)
         new.label = label if directory.clock.format >= FORMAT_11 else None
+        if directory.clock.format >= FORMAT_15 and (chosen := ChosenId.of(mail)) is not None:
+            new.call = chosen.digest
         self._add(new)
         if refusal := directory.refusal_for(ask.actor, mail.headers):
             self._answer(new, Output("error", REFUSED, refusal.encode()))
-        elif mail.ticket and (earlier := directory.receipts.other_label(ticket, label)) is not None:
-            self._answer(new, Output("error", REFUSED, id_is_used(ask.actor, earlier, label).encode()))
+        elif why := directory.check_repeat(directory[ask.actor], mail, drops=False):
+            self._refuse_id(new, why)
         elif directory.receipts.waits(ticket):
             new.handled = directory.reply_is_queued(ask.actor, ticket)
             self._wait(new, is_sent=True)
-        elif directory.receipts.knows(ticket):
+        elif why is not None or directory.receipts.knows(ticket):
             self._answer(new, directory.receipts.reply(ticket))
         elif self._wait(new, is_sent=False):
             return Output("ask", ask.actor, mail.data, mail.headers, None, ticket, mail.keep)
         return None
+
+    def _refuse_id(self, ask: OpenAsk, why: str) -> None:
+        is_final = self._directory.clock.format >= FORMAT_15
+        self._answer(ask, final_error("IdConflict", why) if is_final else Output("error", REFUSED, why.encode()))
 
     def _wait(self, ask: OpenAsk, is_sent: bool) -> bool:
         """Make an ask an edge, unless it would close a circle."""
@@ -290,11 +302,11 @@ class Asks:
 
     # -- callees ----------------------------------------------------------------------------------------------------------------
 
-    def arrived(self, ticket: bytes, label: str) -> None:
-        """Refuse other methods with this ticket, whose messages still wait in the outbox."""
+    def arrived(self, ticket: bytes, label: str, digest: bytes) -> None:
+        """Refuse other calls with this ticket, whose messages still wait in the outbox."""
         for ask in self.waiting_for(ticket):
-            if ask.label is not None and ask.label != label:
-                self._answer(ask, Output("error", REFUSED, id_is_used(ask.callee.actor, label, ask.label).encode()))
+            if ask.label is not None and FirstCall(label, digest).differs_from(ask.label, ask.call):
+                self._refuse_id(ask, id_is_used(ask.callee.actor, label, ask.label))
 
     def handled(self, ticket: bytes) -> None:
         """Note that a callee has gone on, although its reply may wait in the outbox."""
@@ -334,7 +346,8 @@ class Asks:
 
     def row(self) -> bytes:
         """Return all that is not in tables."""
-        return pack([fields_in(self._directory.clock.format, ask, "label") for asks in self.open.values() for ask in asks.values()])
+        form = self._directory.clock.format
+        return pack([fields_in(form, ask, "label", first_of_15="call") for asks in self.open.values() for ask in asks.values()])
 
     def load(self, row: bytes) -> None:
         asks = _decode_open(row)

@@ -16,20 +16,14 @@ from coterie.state.durable.asks import Party
 from coterie.state.durable.journal_values import Run
 from coterie.state.durable.keys import GRANT_MESSAGES
 from coterie.state.durable.mailbox import PAGE_BYTES, PAGE_MESSAGES
-from coterie.state.durable.messages import ENDED, Identity, Message, Output, Waiting, size_of
+from coterie.state.durable.messages import Identity, Message, Waiting, final_error, size_of
 from coterie.state.durable.repairs import CancelMessage, CancelOutcome, Cancels, SignalMessage, id_of_message
 from coterie.state.durable.replies import ActorRecord
 from coterie.state.durable.table import ActorTable
 from coterie.state.durable.tombstones import removed_at, tombstone_for
 
 _TEXT: Final = "the message was cancelled before it had begun a step or an ask"
-# The bytes of this reply are part of the protocol. The caller's `error_of` builds the exception from the reply's header.
-REMOVAL: Final = Output(
-    "error",
-    ENDED,
-    f"CallCancelled: {_TEXT}".encode(),
-    {"\x1fe": '{"classes":[["coterie.actors.errors","CallCancelled"]],"text":"' + _TEXT + '","deliberate":true}'},
-)
+REMOVAL: Final = final_error("CallCancelled", _TEXT)
 _UPGRADE: Final = "nothing was cancelled: upgrade its processes to 0.10.0, and cancel again"
 
 
@@ -39,7 +33,7 @@ def cancel_message(table: ActorTable, command: CancelMessage, index: int) -> Res
     if refusal := table.refusal_for(command.actor, {KEY_HEADER: command.key}) or _why_unable(table, table[command.actor]):
         return Refused(refusal)
     if command.ticket and not table.receipts.waits(command.ticket):
-        return _answer(_outcome_of_ended(table, command.ticket))
+        return _answer(_outcome_of_ended(table, table[command.actor], command.ticket))
     party = Party(command.actor, command.key)
     found = find_message(table, party, command)
     if isinstance(found, int):
@@ -77,8 +71,8 @@ def _why_unable(table: ActorTable, actor: ActorRecord) -> str:
     return ""
 
 
-def _outcome_of_ended(table: ActorTable, ticket: bytes) -> CancelOutcome:
-    if not table.receipts.knows(ticket):
+def _outcome_of_ended(table: ActorTable, actor: ActorRecord, ticket: bytes) -> CancelOutcome:
+    if not table.receipts.is_taken(ticket, actor):
         return CancelOutcome.UNKNOWN
     reply = table.receipts.reply(ticket)
     return CancelOutcome.REMOVED if reply is not None and reply.headers == REMOVAL.headers else CancelOutcome.TOO_LATE

@@ -126,6 +126,7 @@ def _note(table: ActorTable, actor: ActorRecord, command: Checkpoint, index: int
     actor.timeout = command.timeout
     actor.reads = command.reads
     actor.finish = command.finish
+    actor.keep = command.keep
     if command.reads:  # A process of 0.9.0 doesn't send these options, so its checkpoint must not reset them.
         actor.history = command.history
         actor.history_budget = command.history_budget

@@ -31,6 +31,7 @@ from coterie.state.durable.messages import (
     TimerChange,
 )
 from coterie.state.durable.row_values import MAX_SHELVES, RowChanges
+from coterie.state.remembered_ids import MAX_IDS
 from coterie.transport.tokens import Role
 
 MAX_MAIL: Final = 256  # One command carries at most this many messages.
@@ -122,6 +123,7 @@ class Checkpoint(NamedTuple):
     history_budget: Number = 0  # The class's history may take this many bytes. 0 stands for `HISTORY_BUDGET`.
     lacks_space: bool = False  # This is true if the command was refused before for lack of disk space, so the history must not grow.
     runs: tuple[Run, ...] = ()
+    keep: Number | None = None  # The class's option `keep` in milliseconds, from format 15 on.
 
 
 class KeyCommit(NamedTuple):
@@ -179,6 +181,7 @@ class KeyCommits(NamedTuple):
     history: Number = 0  # The class keeps its history for this many milliseconds. `Checkpoint` explains the next two fields.
     history_budget: Number = 0
     lacks_space: bool = False
+    keep: Number | None = None  # See `Checkpoint`. It exists from format 15 on.
 
 
 @declare("recall_keys", since=FORMAT_10, role=Role.NODE, effect=Effect.MAINTAINS)
@@ -219,12 +222,13 @@ class ReviewActors(NamedTuple):
 
 @declare("expire_rows", since=FORMAT_12, role=Role.NODE, effect=Effect.MAINTAINS)
 class ExpireRows(NamedTuple):
-    """Move the clock of tickets, and remove old tickets and dismissed outcomes.
+    """Move the clock of tickets, and remove old tickets, ids and dismissed outcomes.
 
     Only the leader proposes this, so that clock follows one host.
     """
 
     most: Annotated[int, Meta(ge=1, le=1 << 16)] = 256  # One command removes at most this many tickets.
+    most_ids: Number = MAX_IDS  # The budget of remembered ids, from format 15 on.
 
 
 @declare("change_key", since=FORMAT_10, role=Role.OPERATE, effect=Effect.MAINTAINS)

@@ -247,6 +247,8 @@ class Notes(msgspec.Struct, array_like=True):
     # From format 15 on, this maps the id of a step in `steps` to the digests of its inputs, which only processes read.
     inputs: dict[Id, Annotated[bytes, Meta(max_length=1 << 15)]] = {}
     fits: list[SignalFit] = []  # From format 15 on, this lists the findings about the values of signals.
+    # From format 15 on, this lists the numbers of the messages that a deliberate error has ended. Their ids last like those of a success.
+    rejected: list[Number] = []
 
 
 class Recorded(NamedTuple):

@@ -237,6 +237,7 @@ class Keys:
         if command.reads:  # A worker of 0.9.0 doesn't send `finish`, and must not reset the value from newer workers.
             self.record.finish = command.finish
         self.record.timeout = command.timeout
+        self.record.keep = command.keep
         self.record.keeps_outcomes = command.keeps_outcomes
         if self._clock.format >= FORMAT_11:  # Snapshots before format 11 lack the field `letters`.
             self.record.letters = command.letters

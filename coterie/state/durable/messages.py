@@ -14,7 +14,16 @@ from msgspec import Meta
 
 from coterie.actors.handler_messages import REQUEUED
 from coterie.proto import dead_letter
-from coterie.proto.record_batch import CLASS_HEADER, CRON_HEADER, IDENTITY_HEADER, KEY_HEADER, MAX_NAME, NUMBER_HEADER, TIMER_HEADER
+from coterie.proto.record_batch import (
+    CALL_HEADER,
+    CLASS_HEADER,
+    CRON_HEADER,
+    IDENTITY_HEADER,
+    KEY_HEADER,
+    MAX_NAME,
+    NUMBER_HEADER,
+    TIMER_HEADER,
+)
 
 METHOD: Final = "()"  # This suffix follows the name of a called method, in the header that otherwise names the class of a message.
 MAILBOX: Final = dead_letter.MAILBOX
@@ -53,7 +62,7 @@ ENDED: Final = "ended"  # The callee has raised the error, but the callee's mess
 # A message whose step has a result that can't be stored pauses until an operator retries it. That pause is a century in milliseconds.
 UNTIL_RETRY: Final = 36_500 * 86_400_000
 
-ID_TIME: Final = 600  # A message can safely be sent again with the same id for this many seconds.
+ID_TIME: Final = 600  # A ticket with a `message_id` stays with its reply for this many seconds after its message has ended.
 # The cluster remembers an id for this many further seconds, to allow for a repeat in transit and for clocks that jump.
 ID_MARGIN: Final = 60
 
@@ -84,6 +93,27 @@ class Mail(NamedTuple):
     ticket: Ticket = b""
     keep: Seconds = 0  # The cluster remembers the ticket for this many seconds after the actor has handled the message.
     asks: bool = False
+
+
+_CHOSEN_ID: Final = re.compile(" ".join(["((?:[0-9a-f]{2}){0,32})"] * 3))
+
+
+class ChosenId(NamedTuple):
+    """What a sender says about a message with a `message_id`. Format 15 reads it."""
+
+    digest: bytes  # See `call_digests`.
+    # A sender outside an actor may transmit one message several times. These random bytes tell that from a further use of the id.
+    nonce: bytes = b""
+    first_ticket: bytes = b""  # A failed ask runs again under a new ticket. This is then the ticket of its `message_id`.
+
+    def __str__(self) -> str:
+        return f"{self.digest.hex()} {self.nonce.hex()} {self.first_ticket.hex()}"
+
+    @classmethod
+    def of(cls, mail: Mail) -> ChosenId | None:
+        headers = mail.headers
+        found = _CHOSEN_ID.fullmatch(headers[CALL_HEADER]) if mail.ticket and headers and CALL_HEADER in headers else None
+        return None if found is None else cls(*map(bytes.fromhex, found.groups()))
 
 
 class Ask(NamedTuple):
@@ -283,6 +313,13 @@ def seq_of(message: Message) -> int:
 def key_in(headers: dict[str, str] | None) -> str:
     """Return the key for which a message is meant, or ""."""
     return headers.get(KEY_HEADER, "") if headers else ""
+
+
+def final_error(cls: str, text: str) -> Output:
+    """Return the reply from which a caller builds a deliberate error of coterie."""
+    # The bytes of this reply are part of the protocol.
+    details = {"classes": [["coterie.actors.errors", cls]], "text": text, "deliberate": True}
+    return Output("error", ENDED, f"{cls}: {text}".encode(), {ERROR_DETAILS: msgspec.json.encode(details).decode()})
 
 
 def ticket_of(actor: str, message_id: str, key: str = "") -> bytes:

@@ -52,7 +52,7 @@ from coterie.state.durable.letter_log import LetterLog
 from coterie.state.durable.mailbox import PAGE_BYTES
 from coterie.state.durable.messages import NEEDS_ADOPTION, NEEDS_STRICT, Number, Output, Ticket, size_of
 from coterie.state.durable.outbox import OutboxSender
-from coterie.state.durable.outputs import LetterMade, TellDropped
+from coterie.state.durable.outputs import LetterMade, MailDropped
 from coterie.state.durable.receipts import Settled
 from coterie.state.durable.repairs import Orders
 from coterie.state.durable.replies import GrantedKey, GrantPage
@@ -77,7 +77,8 @@ QUERIES: Final = (
     *wait_queries.QUERIES,
 )
 MAX_WAITERS: Final = 65_536
-MAX_WARNINGS: Final = 1000  # A node logs at most this many different warnings about dropped tells.
+MAX_WARNINGS: Final = 1000  # A node logs at most this many different warnings about dropped messages in `WARNING_PAUSE`.
+WARNING_PAUSE: Final = 60.0  # After this many seconds, a node logs the same warnings again.
 TICK: Final = 0.25  # At least this many seconds pass between two searches for reads whose deadline has passed.
 
 _Wait = Annotated[float, msgspec.Meta(ge=0, le=60)]
@@ -119,6 +120,7 @@ class ActorReads:
         self._news = news.NewsReads(state)
         self._letters = LetterLog(ports)
         self._warned: set[str] = set()
+        self._warned_since = 0.0  # The Unix time at which `_warned` was emptied.
 
     @property
     def wake_at(self) -> float:
@@ -151,9 +153,16 @@ class ActorReads:
             elif isinstance(change, LetterMade) and self._topology.leader_id in (self._node, ""):
                 # A node that knows no leader logs the letter too, because it may be the leader before it hears so.
                 self._letters.add(change)
-            elif isinstance(change, TellDropped) and change.text not in self._warned and len(self._warned) < MAX_WARNINGS:
-                self._warned.add(change.text)
-                self._ports.log.warning("%s", change.text)
+            elif isinstance(change, MailDropped):
+                self._warn(change.text)
+
+    def _warn(self, text: str) -> None:
+        if abs((wall := self._ports.wall()) - self._warned_since) >= WARNING_PAUSE:
+            self._warned.clear()
+            self._warned_since = wall
+        if text not in self._warned and len(self._warned) < MAX_WARNINGS:
+            self._warned.add(text)
+            self._ports.log.warning("%s", text)
 
     def check(self, now: float) -> None:
         if now >= self.sender.due_at(self._state.actors):

@@ -12,7 +12,7 @@ import msgspec
 
 from coterie.proto.dead_letter import LETTER_TICKET, PARTIAL, letter_headers
 from coterie.proto.dead_letter import PREFIX as LETTER
-from coterie.proto.formats import FORMAT_10, FORMAT_11, FORMAT_12, FORMAT_13
+from coterie.proto.formats import FORMAT_10, FORMAT_11, FORMAT_12, FORMAT_13, FORMAT_15
 from coterie.proto.record_batch import RESERVED_TOPICS, TIMER_HEADER, is_name
 from coterie.state.commands import Done, Result
 from coterie.state.durable.asks import Asks, Party
@@ -22,7 +22,7 @@ from coterie.state.durable.history import Histories
 from coterie.state.durable.journal_entries import journal_key
 from coterie.state.durable.journals import Journals
 from coterie.state.durable.letters import OpenLetters, failed_mail, with_origins
-from coterie.state.durable.messages import MAILBOX, REFUSED, Identity, Mail, Output, Waiting, key_in
+from coterie.state.durable.messages import ID_TIME, MAILBOX, REFUSED, Identity, Mail, Output, Waiting, key_in, seq_of
 from coterie.state.durable.receipts import Receipts, Settled, owner_of
 from coterie.state.durable.replies import ActorRecord
 from coterie.state.durable.schedule import Schedule
@@ -50,8 +50,8 @@ class Unkept(NamedTuple):
     time: float  # The Unix time of the latest such letter.
 
 
-class TellDropped(NamedTuple):
-    """An actor has sent a message whose `message_id` another method had used."""
+class MailDropped(NamedTuple):
+    """A message was dropped for its `message_id`, which the log should say."""
 
     text: str
 
@@ -66,7 +66,7 @@ class LetterMade(NamedTuple):
 OUTBOX: Final = Kind[Outgoing](b"O", pack, msgspec.msgpack.Decoder(Outgoing).decode, scope=Scope.ALL_ACTORS, salvage=REBUILT)
 
 
-OutputChange = LetterMade | TellDropped | Settled | SentOutbox
+OutputChange = LetterMade | MailDropped | Settled | SentOutbox
 
 
 class Actors(Protocol):
@@ -88,7 +88,7 @@ class Actors(Protocol):
     def __getitem__(self, name: str, /) -> ActorRecord: ...
     def count_key_mail(self, name: str) -> int: ...
     def refusal_for(self, name: str, headers: dict[str, str] | None) -> str: ...
-    def check_repeat(self, actor: ActorRecord, mail: Mail) -> str: ...
+    def check_repeat(self, actor: ActorRecord, mail: Mail, drops: bool) -> str | None: ...
     def append(self, actor: ActorRecord, key: str, mail: Mail, order: int = 0) -> bool: ...
 
 
@@ -115,6 +115,8 @@ class Outputs:
             self._table.journals.take_notes(party, effects.notes)
         if actor.history or effects.runs or histories[actor.name].drafts:
             histories.end_messages(party, effects, handled, letters)
+        if actor.keep is not None or effects.replies or effects.outputs:
+            self._limit_ids(party, effects, handled, letters)
         if outputs := self._table.journals.end_messages(party, effects, handled, letters, is_new):
             outputs = histories.with_senders(party, outputs, effects.runs)
             for output in with_origins(outputs, self.failed_in(actor, effects, letters), handled, self._clock.format):
@@ -129,6 +131,24 @@ class Outputs:
         if actor.asks_waiting:
             left = self._table.count_key_mail(actor.name) if party.key else actor.received - actor.handled
             actor.asks_waiting = min(actor.asks_waiting, left)
+
+    def _limit_ids(self, party: Party, effects: Checkpoint | KeyCommit, handled: Sequence[Waiting], letters: str) -> None:
+        """Apply `keep`, and note the messages without effect. It needs their journals."""
+        actor = self._table[party.actor]
+        failed = None
+        for message, ticket, seconds in handled:
+            if seconds <= ID_TIME:  # The message has no `message_id`.
+                continue
+            failed = self.failed_in(actor, effects, letters) if failed is None else failed
+            reply = effects.replies.get(message.seq)
+            has_failed = seq_of(message) in failed or (reply is not None and reply.kind == "error")
+            had_effect = (
+                not has_failed
+                or (effects.notes is not None and message.seq in effects.notes.rejected)
+                or self._table.journals.find(party, *Identity.of(message)[:2]) is not None
+            )
+            if actor.keep is not None or not had_effect:
+                self._table.receipts.limit_id(ticket, actor.keep, had_effect)
 
     def _answer(self, actor: ActorRecord, waiting: Waiting, reply: Output | None, letters: str, owner: str | None) -> None:
         """Settle a message that an actor has handled."""
@@ -154,6 +174,7 @@ class Outputs:
     def answer_at_once(self, actor: ActorRecord, waiting: Waiting, reply: Output) -> None:
         """Settle a message that never runs. No output must precede its reply."""
         self._count_answer(actor, waiting)
+        self._table.receipts.limit_id(waiting.ticket, actor.keep, had_effect=False)
         self._settle(waiting.ticket, waiting.keep, reply._replace(ticket=waiting.ticket, keep=waiting.keep))
 
     def discard(self, waiting: Waiting) -> None:
@@ -217,12 +238,27 @@ class Outputs:
         elif refusal:
             self.send_letter(outgoing, MAILBOX + output.target, f"the actor {outgoing.actor!r} has sent a message, but {refusal}")
         else:
-            mail = Mail(output.data, output.headers, output.ticket, output.keep, output.kind == "ask")
+            self._post(outgoing, order)
+
+    def _post(self, outgoing: Outgoing, order: int) -> None:
+        """Put an actor's message into its mailbox, unless its ticket is taken."""
+        output = outgoing.output
+        receiver = self._table[output.target]
+        mail = Mail(output.data, output.headers, output.ticket, output.keep, output.kind == "ask")
+        drops = self._clock.format < FORMAT_15
+        if mail.asks:  # `Asks` has compared it, and does so again whenever a message with its ticket arrives.
+            why = "" if self._table.receipts.knows(mail.ticket) else None
+        else:
+            why = self._table.check_repeat(receiver, mail, drops)
+        if why is None:
             # No mailbox limit applies between actors, since actors that send to each other's full mailboxes would all stop.
-            if not self._table.receipts.knows(output.ticket):
-                self._table.append(self._table[output.target], key_in(output.headers), mail, order)
-            elif not mail.asks and (why := self._table.check_repeat(self._table[output.target], mail)):
-                self._changed(TellDropped(f"a tell of the actor {outgoing.actor!r} was dropped: {why}"))
+            self._table.append(receiver, key_in(output.headers), mail, order)
+        elif why and drops:
+            self._changed(MailDropped(f"a tell of the actor {outgoing.actor!r} was dropped: {why}"))
+        elif why:
+            # The letter has no ticket, so that a requeue delivers its message without the id.
+            reason = f"IdConflict: the actor {outgoing.actor!r} has sent a message, but {why}"
+            self.send_letter(outgoing._replace(output=output._replace(ticket=b"")), MAILBOX + output.target, reason)
 
     def send_letter(self, outgoing: Outgoing, topic: str, reason: str) -> None:
         output = outgoing.output

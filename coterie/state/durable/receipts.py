@@ -2,6 +2,7 @@
 
 A ticket makes a repeated message harmless, and lets its caller find the reply on any node.
 From format 12 on, replies with and without a `message_id` have a table and a budget each, so neither kind evicts the other.
+From format 15 on, the ticket of a `message_id` moves into `remembered_ids` when it expires.
 """
 
 from __future__ import annotations
@@ -12,11 +13,13 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from coterie.proto.call_digests import UNKNOWN, conflicts
 from coterie.proto.formats import FORMAT_12
 from coterie.state.durable.grants import Clock
 from coterie.state.durable.mailbox import PAGE_BYTES
-from coterie.state.durable.messages import ID_TIME, Output, size_of
-from coterie.state.remembered_ids import MESSAGES, RememberedIds
+from coterie.state.durable.messages import ID_TIME, ChosenId, Mail, Output, size_of
+from coterie.state.durable.replies import ActorRecord
+from coterie.state.remembered_ids import ID_LIFETIME, MESSAGES, Remembered, RememberedIds
 from coterie.state.table_kinds import REBUILT, Kind, Scope
 from coterie.state.tables import Table, Tables, number_key, pack, text_key
 
@@ -29,9 +32,50 @@ MAX_STEP: Final = 5000
 ID_KEEP: Final = 660
 MINUTE: Final = 60_000  # A minute has this many milliseconds.
 
+
+class IdUse(NamedTuple):
+    """The first use of a `message_id`."""
+
+    chosen: ChosenId
+    born: int  # The `ActorRecord.born` of the receiver.
+    until: int  # The id lasts until this Unix time in milliseconds. With 0, its message has had no effect, so it goes with its ticket.
+    free_at: int | None = None  # If the class has `keep`, the id is free from this value of `Counters.clock` on, whatever `until` says.
+    end: int = 0  # The ticket's time in `EXPIRING`, once it is settled.
+
+
+class Labelled(NamedTuple):
+    """The row of a ticket from format 11 on."""
+
+    number: int
+    label: str
+    use: IdUse | None = None  # Only a message with a `ChosenId` has this, from format 15 on.
+
+
+class FirstCall(NamedTuple):
+    """The message that has taken a ticket, as far as the cluster knows it."""
+
+    label: str | None
+    digest: bytes = UNKNOWN
+    is_old: bool = False  # This is true if only the id is left, without the outcome.
+
+    def differs_from(self, label: str, digest: bytes) -> bool:
+        if self.digest and digest:
+            return conflicts(self.digest, digest)
+        return self.label not in (None, label)
+
+
 # A ticket's row holds `WAITS`, `NO_REPLY`, or the number of its reply. From format 11 on, a new row also has the label of its message.
-TicketRow = int | tuple[int, str]
-TICKETS: Final = Kind[TicketRow](b"T", pack, msgspec.msgpack.Decoder(TicketRow).decode, scope=Scope.ALL_ACTORS, salvage=REBUILT)
+TicketRow = int | Labelled
+
+
+def ticket_row(row: TicketRow) -> object:
+    """Return a row without the fields that earlier formats lack."""
+    return row if isinstance(row, int) or len(row) < 3 or row[2] is not None else row[:2]
+
+
+TICKETS: Final = Kind[TicketRow](
+    b"T", lambda row: pack(ticket_row(row)), msgspec.msgpack.Decoder(TicketRow).decode, scope=Scope.ALL_ACTORS, salvage=REBUILT
+)
 # This table lists each ticket with its time of expiry, earliest first.
 EXPIRING: Final = Kind[tuple[int, bytes]](b"X", scope=Scope.ALL_ACTORS, salvage=REBUILT)
 # This table holds the stored replies by their number.
@@ -69,6 +113,10 @@ def number_in(row: TicketRow | None) -> int:
     return row[0] if isinstance(row, tuple) else row or NO_REPLY
 
 
+def _kept_reply(kept: Remembered) -> int:
+    return kept.notes[1] if len(kept.notes) > 1 else NO_REPLY
+
+
 @lru_cache(1024)
 def owner_of(actor: str, key: str) -> str:
     """Return a text that stands for a key. Its replies have that as `message_id`."""
@@ -84,7 +132,8 @@ class Receipts:
         self.expiring = tables.open(EXPIRING)
         self.replies = tables.open(REPLIES)
         self.plain = tables.open(PLAIN)
-        self.remembered = RememberedIds(tables, MESSAGES)
+        # The notes of an id are `IdUse.born`, and, if the class has `keep`, the number of the reply.
+        self.remembered = RememberedIds(tables, MESSAGES, self._drop_kept_reply)
         self.counters = Counters()
         # This is true if `expire` may have left expired tickets. It is only a hint for the leader, and no rule reads it.
         self.is_behind = False
@@ -101,23 +150,82 @@ class Receipts:
     def waits(self, ticket: bytes) -> bool:
         return number_in(self.tickets.get(ticket)) == WAITS
 
-    def other_label(self, ticket: bytes, label: str) -> str | None:
-        """Return the label with which a ticket was first used, if that differs."""
+    def is_taken(self, ticket: bytes, actor: ActorRecord) -> bool:
+        """Return whether a message with this `message_id` would be a repeat."""
         row = self.tickets.get(ticket)
-        return row[1] if isinstance(row, tuple) and row[1] != label else None
+        return self._recall(ticket, actor) is not None if row is None else not self._is_free(row)
+
+    def first_call(self, mail: Mail, actor: ActorRecord) -> FirstCall | None:
+        """Return the earlier message with a ticket. None: the ticket is free for `add`."""
+        if not mail.ticket:
+            return None
+        row = self.tickets.get(mail.ticket)
+        if row is None:
+            # Messages without an id have a shorter `keep`, unless their timeout is very long. So they cost no second read.
+            kept = self._recall(mail.ticket, actor) if mail.keep > ID_TIME else None
+            return None if kept is None else FirstCall(None, kept.call, is_old=len(kept.notes) < 2)
+        if isinstance(row, int):
+            return FirstCall(None)
+        if row.use is None:
+            return FirstCall(row.label)
+        nonce = row.use.chosen.nonce
+        if self._is_free(row) and not (nonce and nonce == (ChosenId.of(mail) or ChosenId(UNKNOWN)).nonce):
+            self._remove(mail.ticket, row.use.end, row.number)
+            return None
+        return FirstCall(row.label, row.use.chosen.digest)
+
+    def _recall(self, ticket: bytes, actor: ActorRecord) -> Remembered | None:
+        now = self._clock.milliseconds
+        kept = self.remembered.get(ticket, now)
+        # A row without notes has lost them to damage. Otherwise they show whether the id belongs to an actor that was deleted.
+        if kept is None or kept.notes[:1] not in ((), (actor.born,)):
+            return None
+        # A deploy that adds `keep` also frees the ids that have got the default time, or the remedy would take 20 hours.
+        is_cut_short = actor.keep is not None and len(kept.notes) == 1 and kept.until - ID_LIFETIME + actor.keep <= now
+        return None if is_cut_short else kept
+
+    def _is_free(self, row: TicketRow) -> bool:
+        """Return whether a short `keep` has passed. The ticket outlasts it for its sender."""
+        if isinstance(row, int) or row.use is None or row.use.free_at is None or row.number == WAITS:
+            return False
+        return row.use.free_at <= self._running_time()
+
+    def _running_time(self) -> int:
+        """Return the value that `Counters.clock` would have if it moved now."""
+        counters = self.counters
+        return counters.clock + min(max(self._clock.milliseconds - counters.time, 0), MAX_STEP)
 
     def outcome(self, ticket: bytes) -> tuple[bool, Output | None]:
         """Return whether a ticket waits, and its reply if there still is one."""
-        number = number_in(self.tickets.get(ticket))
+        known = self.tickets.get(ticket)
+        number = number_in(known)
+        if known is None and (kept := self.remembered.get(ticket, 0)) is not None:
+            number = _kept_reply(kept)
         row = self.plain.get(number_key(number)) or self.replies.get(number_key(number)) if number > NO_REPLY else None
         return number == WAITS, None if row is None else row[1]
 
     def reply(self, ticket: bytes) -> Output | None:
         return self.outcome(ticket)[1]
 
-    def add(self, ticket: bytes, label: str | None = None) -> None:
+    def add(self, ticket: bytes, label: str | None = None, chosen: ChosenId | None = None, born: int = 0) -> None:
         if ticket:
-            self.tickets.add(ticket, WAITS if label is None else (WAITS, label))
+            use = None if chosen is None else IdUse(chosen, born, self._clock.milliseconds + ID_LIFETIME)
+            self.tickets.add(ticket, WAITS if label is None else Labelled(WAITS, label, use))
+
+    def limit_id(self, ticket: bytes, keep: int | None, had_effect: bool) -> None:
+        """Give the id of a message that has just ended another time than the default.
+
+        Args:
+            keep: The option of the class, in milliseconds.
+        """
+        row = self.tickets.get(ticket)
+        if not isinstance(row, Labelled) or row.use is None:
+            return
+        if not self.expiring:  # The leader doesn't move the clock while nothing expires.
+            self.follow(self._clock.time)
+        # The next command may have the time of a host whose clock is behind, so `keep=0` must not depend on the time.
+        free_at = keep and self._running_time() + keep
+        self.tickets.replace(ticket, row._replace(use=row.use._replace(until=row.use.until if had_effect else 0, free_at=free_at)))
 
     def settle(self, ticket: bytes, keep: int, reply: Output | None) -> None:
         """Note that a message is handled, and forget that after `keep` seconds."""
@@ -127,7 +235,29 @@ class Receipts:
         self._first_end = min(self._first_end, end)
         number = NO_REPLY if reply is None else self._add_reply(reply, has_id=keep >= ID_KEEP)
         row = self.tickets.get(ticket)
-        self.tickets.replace(ticket, (number, row[1]) if isinstance(row, tuple) else number)
+        if not isinstance(row, Labelled):
+            self.tickets.replace(ticket, number)
+            return
+        use = row.use and row.use._replace(end=end)
+        if use is not None and use.chosen.first_ticket:
+            # The first run has failed, so its ticket may expire at any time, and would leave no id.
+            self._remember(use.chosen.first_ticket, use, NO_REPLY)
+            use = use._replace(until=0)
+        self.tickets.replace(ticket, Labelled(number, row.label, use))
+
+    def _remember(self, ticket: bytes, use: IdUse, reply: int) -> bool:
+        """Keep an id for the rest of its time. Returns whether its reply stays too."""
+        counters = self.counters
+        until = use.until if use.free_at is None else counters.time + use.free_at - counters.clock
+        if not use.until or until <= counters.time:
+            return False
+        notes = (use.born,) if use.free_at is None else (use.born, reply)
+        self.remembered.remember(ticket, Remembered(until, use.chosen.digest, notes))
+        return use.free_at is not None
+
+    def _drop_kept_reply(self, kept: Remembered) -> None:
+        if number := _kept_reply(kept):
+            self._drop_reply(number)
 
     def _add_reply(self, reply: Output, has_id: bool) -> int:
         counters = self.counters
@@ -192,16 +322,21 @@ class Receipts:
                 self._first_end = 0 if first is None else first[0]
                 return
             end, ticket = first
-            if number := number_in(self.tickets[ticket]):
-                self._drop_reply(number)
-            self.tickets.remove(ticket)
-            self.expiring.remove(number_key(end) + ticket)
+            row = self.tickets[ticket]
+            keeps_reply = isinstance(row, Labelled) and row.use is not None and self._remember(ticket, row.use, row.number)
+            self._remove(ticket, end, NO_REPLY if keeps_reply else number_in(row))
         self.is_behind = bool(self.expiring)
+
+    def _remove(self, ticket: bytes, end: int, reply: int) -> None:
+        if reply:
+            self._drop_reply(reply)
+        self.tickets.remove(ticket)
+        self.expiring.remove(number_key(end) + ticket)
 
     def erase(self, owner: str, after: int, most: int) -> tuple[int, int | None]:
         """Drop some replies of a key. Returns their count, and the next `after`.
 
-        The tickets stay, so that a repeated message still has no effect.
+        The tickets and ids stay, so that a repeated message still has no effect.
         """
         own = []
         size = 0

@@ -6,9 +6,9 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from coterie.proto.formats import FORMAT_11, FORMAT_12, FORMAT_13
+from coterie.proto.formats import FORMAT_11, FORMAT_12, FORMAT_13, FORMAT_15
 from coterie.state.durable.journal_values import JournalPage, Recorded
-from coterie.state.durable.messages import MAX_KEY, Attempt, Condition, Message, Output, Page, StoredRetry
+from coterie.state.durable.messages import MAX_KEY, METHOD, Attempt, Condition, Message, Output, Page, StoredRetry
 from coterie.state.durable.row_values import Shelf
 from coterie.transport.escaping import as_argument
 
@@ -121,6 +121,9 @@ class ActorRecord(msgspec.Struct, array_like=True):
     lacks_space: bool = False
     history_bytes: int = 0
     recorded: int = 0  # The number of the latest record in the actor's history.
+    # The following fields exist from format 15 on.
+    born: int = 0  # The revision that has registered the actor, or 0 in an earlier format. It tells the actor from a deleted namesake.
+    keep: int | None = None  # The class's option `keep` in milliseconds, according to the latest commit.
 
 
 decode_page: Final = msgspec.msgpack.Decoder(Page).decode
@@ -131,9 +134,11 @@ decode_journal_page: Final = msgspec.msgpack.Decoder(JournalPage).decode
 decode_outcomes: Final = msgspec.msgpack.Decoder(dict[bytes, Output | None]).decode
 
 
-def fields_in(form: int, row: msgspec.Struct, first_of_11: str, first_of_12: str = "", first_of_13: str = "") -> tuple[object, ...]:
+def fields_in(
+    form: int, row: msgspec.Struct, first_of_11: str, first_of_12: str = "", first_of_13: str = "", first_of_15: str = ""
+) -> tuple[object, ...]:
     """Return the fields that a snapshot has, on nodes of all versions alike."""
-    firsts = {FORMAT_11: first_of_11, FORMAT_12: first_of_12, FORMAT_13: first_of_13}
+    firsts = {FORMAT_11: first_of_11, FORMAT_12: first_of_12, FORMAT_13: first_of_13, FORMAT_15: first_of_15}
     unknown = next((name for since, name in firsts.items() if name and form < since), "")
     return msgspec.structs.astuple(row)[: row.__struct_fields__.index(unknown) if unknown else None]
 
@@ -149,11 +154,22 @@ def unknown_actor(name: str) -> str:
     return f"nobody has registered an actor with the name {name!r}; check the name, or register its class first"
 
 
-def id_is_used(name: str, earlier: str, label: str) -> str:
+def id_is_used(name: str, earlier: str | None, label: str) -> str:
     """Return why a message is refused, given its label and that of the earlier one."""
+    first = "another message" if earlier is None else earlier or "plain data"
+    if earlier == label:
+        first += " with other arguments" if label.endswith(METHOD) else " with another value"
+        first += " and"
     return (
-        f"the actor {name!r} has already got {earlier or 'plain data'} with this message_id, so {label or 'plain data'} was not sent; "
+        f"the actor {name!r} has already got {first} with this message_id, so {label or 'plain data'} was not sent; "
         "give each message its own message_id"
+    )
+
+
+def late_repeat(name: str, label: str) -> str:
+    return (
+        f"the actor {name!r} has ignored a repeat of {label or 'plain data'}, whose first message ended over ten minutes ago; "
+        'a message_id lasts 20 hours, so give new work a new id, or register the class with keep="10m"'
     )
 
 

@@ -192,8 +192,12 @@ def _requeue(table: ActorTable, letter: Letter, afresh: bool, limits: SendMail |
     else:
         receiver = table[letter.topic.removeprefix(MAILBOX)]
         mail = Mail(letter.data, headers, _ticket(letter), ID_TIME + ID_MARGIN)
-        if table.receipts.knows(mail.ticket):  # A message with the same `message_id` has already arrived, so the letter is not sent again.
-            table.check_repeat(receiver, mail)
-        elif not table.append(receiver, letter.key, mail, limits=limits):
+        drops = table.format < FORMAT_15
+        why = table.check_repeat(receiver, mail, drops)
+        if why and not drops:  # Another call has taken the `message_id` since, so this message arrives without it.
+            mail = mail._replace(ticket=b"")
+            why = None
+        # If the same message has already arrived with its `message_id`, the letter is not sent again.
+        if why is None and not table.append(receiver, letter.key, mail, limits=limits):
             return table.open_letters.fate_of(letter.id)
     return _close(table, letter, Fate.REQUEUED)

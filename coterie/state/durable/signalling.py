@@ -27,7 +27,8 @@ def signal_message(table: ActorTable, command: SignalMessage, index: int) -> Res
         )
     party = Party(command.actor, command.key)
     if command.ticket and not table.receipts.waits(command.ticket):
-        return _answer(SignalOutcome.TOO_LATE if table.receipts.knows(command.ticket) else SignalOutcome.UNKNOWN)
+        has_ended = table.receipts.is_taken(command.ticket, table[command.actor])
+        return _answer(SignalOutcome.TOO_LATE if has_ended else SignalOutcome.UNKNOWN)
     found = cancels.find_message(table, party, command)
     if isinstance(found, int):
         return Stepped({}, found)

@@ -14,7 +14,7 @@ from coterie.state.durable.calls import Calls
 from coterie.state.durable.history_tables import Draft, draft_row
 from coterie.state.durable.keys import decode_row
 from coterie.state.durable.outputs import Unkept
-from coterie.state.durable.receipts import Counters
+from coterie.state.durable.receipts import Counters, Labelled, ticket_row
 from coterie.state.durable.replies import ActorRecord, fields_in
 from coterie.state.durable.table import ActorTable
 from coterie.state.durable.timers import Due, Timer, TimerCounts, due_row, timer_row
@@ -40,7 +40,7 @@ class ActorSnapshots:
             *([("actors_10", actors.numbered, pack(sorted(actors.unkept.items())))] if actors.format >= FORMAT_10 else []),
             *([("actors_11", actors.schedule.row(), actors.open_letters.last_id)] if actors.format >= FORMAT_11 else []),
             *([("format", actors.format)] if actors.format > FORMAT_11 else []),
-            *(("actor", pack(fields_in(actors.format, actor, "retry", "asks_accepted", "reads"))) for actor in actors.values()),
+            *(("actor", pack(fields_in(actors.format, actor, "retry", "asks_accepted", "reads", "born"))) for actor in actors.values()),
             *(
                 ("actor_calls", name, pack((actors.calls[name], actors.timers[name].counts)))
                 for name in actors
@@ -116,6 +116,8 @@ def _plain(value: object) -> object:
     """Return a row in a form that msgpack takes, and that its table encodes alike."""
     if isinstance(value, Due):
         return due_row(value)
+    if isinstance(value, Labelled):
+        return ticket_row(value)
     if isinstance(value, Draft):
         return draft_row(value)
     if isinstance(value, Timer):

@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Final, Literal, NamedTuple
 
 from coterie.actors.handler_messages import REQUEUED
-from coterie.proto.formats import FORMAT_10, FORMAT_11, FORMAT_12, FORMAT_13, FORMAT_14
-from coterie.proto.record_batch import IDENTITY_HEADER, KEY_HEADER
+from coterie.proto.formats import FORMAT_10, FORMAT_11, FORMAT_12, FORMAT_13, FORMAT_14, FORMAT_15
+from coterie.proto.record_batch import CALL_HEADER, IDENTITY_HEADER, KEY_HEADER
 from coterie.state import positions
 from coterie.state.commands import NOTHING, Declined, Delete, Done, MovePositions, Refused, Result, Taken
 from coterie.state.durable import key_tables as key_rows
@@ -42,6 +42,7 @@ from coterie.state.durable.mailbox import PAGE_MESSAGES, Mailbox
 from coterie.state.durable.messages import (
     KEYS,
     MAILBOX,
+    ChosenId,
     Mail,
     Message,
     Output,
@@ -51,9 +52,9 @@ from coterie.state.durable.messages import (
     label_in,
 )
 from coterie.state.durable.node_waits import NodeWaits, Reach
-from coterie.state.durable.outputs import OUTBOX, Outgoing, OutputChange, Outputs, Unkept, are_valid
+from coterie.state.durable.outputs import OUTBOX, MailDropped, Outgoing, OutputChange, Outputs, Unkept, are_valid
 from coterie.state.durable.receipts import Receipts, Settled
-from coterie.state.durable.replies import ActorRecord, id_is_used, unknown_actor, wrong_address
+from coterie.state.durable.replies import ActorRecord, id_is_used, late_repeat, unknown_actor, wrong_address
 from coterie.state.durable.row_budget import restricts
 from coterie.state.durable.schedule import Schedule
 from coterie.state.durable.signals import Signals
@@ -279,7 +280,7 @@ class ActorTable(dict[str, ActorRecord]):
             return NOTHING
         if len(self) >= command.most:
             return Refused(f"the cluster has {len(self)} actors, which is the limit; delete unused ones with `coterie actors delete`")
-        self.add(ActorRecord(name, index))
+        self.add(ActorRecord(name, index, born=index if self.format >= FORMAT_15 else 0))
         self.states.add(text_key(name), b"")
         if command.keyed:
             self.add_keys(name, key_rows.Counters(uncounted=None if self.format >= FORMAT_11 else b""))
@@ -325,8 +326,11 @@ class ActorTable(dict[str, ActorRecord]):
         limits = command.ask_limits or {}
         keyed = self.keyed.get(actor.name)
         for place, mail in enumerate(command.mail):
-            if self.receipts.knows(mail.ticket):
-                if why := self.check_repeat(actor, mail):
+            # A sender of 0.11.0 raises no error for a tell.
+            if (
+                why := self.check_repeat(actor, mail, drops=self.clock.format < FORMAT_15 or CALL_HEADER not in (mail.headers or ()))
+            ) is not None:
+                if why:
                     reused[place] = why
                     declined += [place] if mail.asks else []
             elif mail.asks and place in limits and (queue := self._refuse_ask(actor, keys[place], mail, limits[place])):
@@ -355,15 +359,24 @@ class ActorTable(dict[str, ActorRecord]):
         actor.asks_refused += 1
         return "mailbox"
 
-    def check_repeat(self, actor: ActorRecord, mail: Mail) -> str:
-        """Return why a message with a known ticket is no repeat, or ""."""
+    def check_repeat(self, actor: ActorRecord, mail: Mail, drops: bool) -> str | None:
+        """Return None for a new message, "" for a repeat, or else the conflict of its id.
+
+        Args:
+            drops: Whether a conflicting tell would get lost, so that the status must report it.
+        """
+        if (first := self.receipts.first_call(mail, actor)) is None:
+            return None
         label = label_in(mail.headers)
-        if (earlier := self.receipts.other_label(mail.ticket, label)) is None:
+        chosen = ChosenId.of(mail)
+        if not first.differs_from(label, b"" if chosen is None else chosen.digest):
+            if first.is_old:
+                self._changed(MailDropped(late_repeat(actor.name, label)))
             return ""
-        if not mail.asks:  # The sender of a tell gets no error, so the status must report the dropped message.
-            actor.dropped = f"{label or 'plain data'}, because {earlier or 'plain data'} had used its message_id"
+        if drops and not mail.asks:
+            actor.dropped = f"{label or 'plain data'}, because {first.label or 'plain data'} had used its message_id"
             actor.dropped_at = self.time
-        return id_is_used(actor.name, earlier, label)
+        return id_is_used(actor.name, first.label, label)
 
     def _misaddressed(self, name: str, key: str) -> str:
         return wrong_address(name, name in self.keyed, key) if self.clock.format >= FORMAT_10 else ""
@@ -376,6 +389,9 @@ class ActorTable(dict[str, ActorRecord]):
         """Add a message, unless that exceeds the limits of an outside sender."""
         if self.clock.format >= FORMAT_13:
             mail = as_recorded(actor, mail, limits.mail[0] if limits is not None and limits.mail else mail)
+        chosen = None
+        if mail.headers and CALL_HEADER in mail.headers and self.clock.format >= FORMAT_15 and (chosen := ChosenId.of(mail)):
+            mail = Mail(mail.data, {name: text for name, text in mail.headers.items() if name != CALL_HEADER} or None, *mail[2:])
         if (keys := self.keyed.get(actor.name)) is not None:
             if not keys.append(key, mail, self.next_seq(actor), order, limits):
                 return False
@@ -386,10 +402,10 @@ class ActorTable(dict[str, ActorRecord]):
         else:
             return False
         label = label_in(mail.headers)
-        self.receipts.add(mail.ticket, label if self.clock.format >= FORMAT_11 else None)
+        self.receipts.add(mail.ticket, label if self.clock.format >= FORMAT_11 else None, chosen, actor.born)
         if mail.headers and IDENTITY_HEADER in mail.headers and self.journals[actor.name].journals:
             self.journals.requeued(Party(actor.name, key), mail.headers[IDENTITY_HEADER])
-        self.asks.arrived(mail.ticket, label)
+        self.asks.arrived(mail.ticket, label, b"" if chosen is None else chosen.digest)
         if mail.asks and self.clock.format >= FORMAT_12:
             actor.asks_accepted += 1
             actor.asks_waiting += 1
@@ -497,6 +513,8 @@ class ActorTable(dict[str, ActorRecord]):
     def expire_rows(self, command: ExpireRows, index: int) -> Result:
         self.receipts.follow(self.time)
         self.receipts.expire(command.most)
+        # Commits remove tickets too, so ids must be able to go faster than tickets do here.
+        self.receipts.remembered.trim(self.clock.milliseconds, 4 * command.most, command.most_ids)
         self.histories.expire(command.most)
         for name in sorted(self.journals):
             self.journals.expire(name)

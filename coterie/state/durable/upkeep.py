@@ -59,7 +59,7 @@ class TimerFiring:
         return min(fire_at, max(self._review_at, self._expire_at(table)))
 
     def _expire_at(self, table: ActorTable) -> float:
-        if not (table or table.receipts.expiring):
+        if not (table or table.receipts.expiring or table.receipts.remembered):
             return math.inf
         return -math.inf if table.receipts.is_behind else self._expiry_due
 
@@ -94,8 +94,9 @@ class TimerFiring:
     def _expire(self, table: ActorTable, now: float, wall: float) -> None:
         self._expiry_due = now + EXPIRY_PAUSE
         has_abandoned = any(keys.rows.user.abandoned(wall) for keys in table.keyed.values())
-        has_old_records = table.histories.is_due(wall - HISTORY_SLACK)
-        if has_old_records:  # One command may not remove all old records, so the next expiry is due at once.
+        # Ids expire all the time, so only those that an earlier command should have removed call for haste.
+        has_old_records = table.histories.is_due(wall - HISTORY_SLACK) or table.receipts.remembered.is_due(int(wall) - 2 * MAX_STEP)
+        if has_old_records:  # One command may not remove all old records or ids, so the next expiry is due at once.
             self._expiry_due = now
         if has_old_records or has_abandoned or table.receipts.expiring or any(table.journals.first_expired(name, wall) for name in table):
             self._review_at = math.inf

@@ -23,7 +23,7 @@ from coterie.proto.formats import (
     VERSIONS,
 )
 from coterie.state.declarations import DECLARED
-from coterie.state.durable.commands import Checkpoint, DeleteActor, KeyCommit, KeyCommits, RegisterActor, SendMail
+from coterie.state.durable.commands import Checkpoint, DeleteActor, ExpireRows, KeyCommit, KeyCommits, RegisterActor, SendMail
 from coterie.state.durable.messages import MAX_DATA, cron_in
 from coterie.state.durable.repairs import ImportKeys, SignalMessage, SkipMessage
 
@@ -34,7 +34,7 @@ _APPENDED: Final[dict[int, dict[type[Any], str]]] = {
     FORMAT_12: {SendMail: "ask_limits", SkipMessage: "message"},
     FORMAT_13: {Checkpoint: "reads", ImportKeys: "shelves", KeyCommit: "rows", KeyCommits: "reads"},
     FORMAT_14: {DeleteActor: "history"},
-    FORMAT_15: {SignalMessage: "digest"},
+    FORMAT_15: {Checkpoint: "keep", ExpireRows: "most_ids", KeyCommits: "keep", SignalMessage: "digest"},
 }
 _LAST_WITH_FIELDS: Final = max(form for form, fields in _APPENDED.items() if KeyCommit in fields)
 _FORMAT_OF: Final = {version: form for form, version in VERSIONS.items() if form >= FORMAT_9}

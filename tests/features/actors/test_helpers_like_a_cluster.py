@@ -5,7 +5,7 @@ from contextvars import Context, ContextVar
 
 import pytest
 
-from coterie import AsyncClusterActor, ClusterActor, DeadlineExceeded, HandlerFailed, InvalidRequest, Publish
+from coterie import AsyncClusterActor, ClusterActor, HandlerFailed, IdConflict, InvalidRequest, Publish
 from coterie.testing import LocalActor, LocalActors, LocalCluster
 
 USER = ContextVar("user", default="nobody")
@@ -109,7 +109,7 @@ def test_a_message_id_serves_one_method(actors):
     actors.register(Plain, name="caller")
     callee = actors.actor_named("callee", Plain).using(message_id="one")
     callee.ask(Plain.numbers)
-    with pytest.raises((DeadlineExceeded, HandlerFailed), match="its own message_id"):
-        actors.actor_named("caller", Plain).using(timeout=2).ask(Plain.reuse, "callee")
-    with pytest.raises(InvalidRequest, match="its own message_id"):
+    with pytest.raises(IdConflict, match="its own message_id"):
+        actors.actor_named("caller", Plain).ask(Plain.reuse, "callee")
+    with pytest.raises(IdConflict, match="its own message_id"):
         callee.ask(Plain.seen)

@@ -11,7 +11,7 @@ from uuid import uuid4
 
 import pytest
 
-from coterie import AsyncCluster, AsyncClusterActor, Cluster, ClusterActor, DeadlineExceeded, HandlerFailed, InvalidRequest
+from coterie import AsyncCluster, AsyncClusterActor, Cluster, ClusterActor, DeadlineExceeded, HandlerFailed, IdConflict, InvalidRequest
 from coterie.durable.running import key_runner
 from tests.support.actors import letters
 from tests.support.waiting import TIMEOUT, eventually
@@ -321,16 +321,22 @@ def test_an_address_must_fit_its_class(cluster, run):
 
 
 @pytest.mark.parametrize("key", [None, "ada"])
-def test_a_caller_learns_that_another_method_has_used_its_message_id(cluster, run, caplog, key):
+def test_a_caller_learns_that_another_call_has_used_its_message_id(cluster, run, key):
     run(Cart, f"reused-{key}", each="key" if key else None)
     cart = cluster.actor_named(f"reused-{key}", Cart, key=key)
     cart = cart.using(message_id="one")
     assert cart.ask(Cart.add, "book") == 1
-    with pytest.raises(InvalidRequest, match="message_id") as refusal:
-        cart.ask(Cart.close)
-    assert "close" in str(refusal.value)
-    caplog.clear()
-    cart.tell(Cart.close)
-    assert any("message_id" in each.message and "close" in each.message for each in caplog.records if each.module == "mailer")
+    for send in (cart.ask, cart.tell):
+        with pytest.raises(IdConflict, match=r"message_id, so close\(\) was not sent"):
+            send(Cart.close)
+        with pytest.raises(IdConflict, match="other arguments"):
+            send(Cart.add, "pen")
     assert cart.ask(Cart.add, "book") == 1
     assert cart.using(message_id="two").ask(Cart.add, "pen") == 2
+
+
+@pytest.mark.parametrize("key", [None, "ada"])
+def test_keep_frees_a_message_id(cluster, run, key):
+    run(Cart, f"freed-{key}", each="key" if key else None, keep=0)
+    cart = cluster.actor_named(f"freed-{key}", Cart, key=key).using(message_id="one")
+    assert [cart.ask(Cart.add, article) for article in ("book", "book", "pen")] == [1, 2, 3]

@@ -28,7 +28,7 @@ from coterie.state.durable.commands import Checkpoint, FireTimers, KeyCommits, R
 from coterie.state.durable.mailbox import NAMED_MAIL
 from coterie.state.durable.messages import ID_MARGIN, ID_TIME, NO_STATE, Message, Output, Waiting, size_of
 from coterie.state.durable.outputs import OUTBOX, Outgoing
-from coterie.state.durable.receipts import EXPIRING, NO_REPLY, PLAIN, REPLIES, TICKETS, WAITS, number_in
+from coterie.state.durable.receipts import EXPIRING, NO_REPLY, PLAIN, REPLIES, TICKETS, WAITS, Labelled, number_in
 from coterie.state.durable.replies import ActorRecord
 from coterie.state.durable.table import NAMED_STATES
 from coterie.state.state import SharedState
@@ -158,6 +158,8 @@ class Actors(Part):
                     self._orphans.append(ticket)
                 else:
                     receipts.settle(ticket, KEEP, None)
+                    if isinstance(stored, Labelled) and stored.use is not None:
+                        stored = stored._replace(use=stored.use._replace(end=receipts.counters.clock + KEEP * 1000))
             receipts.tickets.replace(ticket, stored)  # The stored row is put back, because it has the ticket's label.
             yield
 

@@ -1,0 +1,176 @@
+"""The ids of messages outlast their tickets, also across restarts and damage."""
+
+from __future__ import annotations
+
+import pytest
+
+from coterie.node.maintenance.check import inspect
+from coterie.proto.call_digests import call_digest
+from coterie.proto.formats import FORMAT_14, NEWEST_FORMAT
+from coterie.proto.record_batch import CALL_HEADER, HIDDEN_HEADERS, KEY_HEADER
+from coterie.state.commands import Declined, Done
+from coterie.state.durable.commands import BEGIN_FORMAT, ChangeKey, DeleteActor, ExpireRows, RegisterActor, SendMail
+from coterie.state.durable.messages import ChosenId, Mail, Output, ticket_of
+from coterie.state.durable.receipts import ID_KEEP
+from coterie.state.durable.repairs import ChangeLetters, EraseTraces
+from coterie.state.limit_warnings import crowded_message_ids
+from coterie.state.remembered_ids import ENDS, IDS, MAX_IDS, RememberedIds
+from tests.support.cores.keys import Carts, Replica
+from tests.support.cores.salvaging import History, damage, salvaged, state_in
+from tests.support.cores.upkeep import Leader
+
+HOUR = 3_600_000
+
+
+def mail(message_id="x", data=b"1", nonce=b"", key="ada"):
+    headers = {KEY_HEADER: key, CALL_HEADER: str(ChosenId(call_digest(data), nonce))}
+    return Mail(data, headers, ticket_of("cart", message_id, key), ID_KEEP, True)
+
+
+def runs(carts, message, **options):
+    """Send a message, and handle it if it arrives. Returns whether it has."""
+    assert isinstance(carts.do(SendMail("cart", [message])), Done)
+    if (grant := carts.held("w").get("ada")) is not None:
+        carts.work("w", carts.step("ada", state=b"1", replies={grant.messages[0].seq: Output("reply", "", b"done")}), **options)
+    return grant is not None
+
+
+@pytest.fixture(params=["overlay", "snapshot", "restart"])
+def carts(request):
+    carts = Replica(request.param)
+    carts.join("w")
+    return carts
+
+
+def pass_minutes(carts, minutes=12):
+    Leader(carts).run(60 * minutes)
+
+
+def test_downtime_counts_towards_the_20_hours_but_not_towards_the_ten_minutes(carts):
+    assert runs(carts, mail())
+    carts.now += 30 * HOUR
+    pass_minutes(carts, 10)
+    assert not runs(carts, mail())
+    pass_minutes(carts, 2)
+    assert runs(carts, mail())
+
+
+def test_only_the_id_stays_until_the_leader_removes_it(carts):
+    runs(carts, mail())
+    pass_minutes(carts)
+    receipts = carts.state.actors.receipts
+    assert (len(receipts.tickets), len(receipts.replies), len(receipts.remembered)) == (0, 0, 1)
+    assert not runs(carts, mail())
+    assert isinstance(carts.do(SendMail("cart", [mail(data=b"2")])), Declined)
+    carts.now += 20 * HOUR
+    pass_minutes(carts, 1)
+    assert len(carts.state.actors.receipts.remembered) == 0
+
+
+def test_the_budget_forgets_the_oldest_ids_but_no_recent_ones(carts):
+    for name in "abc":
+        runs(carts, mail(name))
+        carts.now += 1
+    pass_minutes(carts)
+    runs(carts, mail("recent"))
+    carts.do(ExpireRows(most_ids=1))
+    assert [runs(carts, mail(name)) for name in ("a", "b", "c", "recent")] == [True, True, False, False]
+
+
+def test_the_status_warns_before_the_budget_is_full(monkeypatch):
+    state = Replica().state
+    assert not list(crowded_message_ids(state))
+    monkeypatch.setattr(RememberedIds, "__len__", lambda ids: MAX_IDS * 4 // 5)
+    [warning] = crowded_message_ids(state)
+    assert "remembers 4,000,000 ids of messages, and forgets the oldest beyond 5,000,000" in warning
+
+
+def test_a_message_that_is_transmitted_again_runs_once_despite_a_short_keep(carts):
+    assert [runs(carts, mail(nonce=nonce), keep=0) for nonce in (b"a", b"a", b"b")] == [True, False, True]
+
+
+def test_a_deploy_with_keep_frees_the_ids_that_are_older(carts):
+    runs(carts, mail())
+    pass_minutes(carts)
+    carts.work("w", keep=HOUR)
+    assert not runs(carts, mail())
+    carts.now += HOUR
+    assert runs(carts, mail())
+
+
+def test_erasing_a_key_drops_its_kept_reply_and_no_repeat_brings_it_back(carts):
+    runs(carts, mail(), keep=48 * HOUR)
+    pass_minutes(carts)
+    assert carts.state.actors.receipts.reply(mail().ticket).data == b"done"
+    carts.do(ChangeKey("cart", "ada"))
+    carts.do(EraseTraces("cart", "ada"))
+    assert (runs(carts, mail()), carts.state.actors.receipts.reply(mail().ticket)) == (False, None)
+
+
+def test_a_kept_reply_goes_with_its_id(carts):
+    runs(carts, mail(), keep=HOUR)
+    pass_minutes(carts)
+    carts.now += HOUR
+    pass_minutes(carts, 1)
+    assert (len(carts.state.actors.receipts.replies), carts.state.actors.receipts.counters.size) == (0, 0)
+
+
+def test_a_new_actor_does_not_inherit_the_ids_of_a_deleted_one(carts):
+    runs(carts, mail())
+    carts.leave("w")
+    while "cart" in carts.state.actors:
+        carts.do(DeleteActor("cart"))
+    pass_minutes(carts)
+    carts.do(RegisterActor("cart", keyed=True))
+    carts.join("w")
+    assert runs(carts, mail())
+
+
+def test_a_conflicting_tell_becomes_a_letter_that_a_requeue_delivers(carts):
+    for data in (b"1", b"1", b"2"):
+        sent = mail(data=data, key="bob")
+        carts.send("ada")
+        carts.handle("ada", outputs=[Output("tell", "cart", data, sent.headers, None, sent.ticket, sent.keep)])
+    [letter] = carts.letters()
+    assert (letter.data, carts.waiting("bob")) == (b"2", [b"1"])
+    assert letter.headers["dead-letter-reason"].startswith("IdConflict: the actor 'cart' has sent a message, but")
+    carts.do(ChangeLetters("cart", "requeue", 100))
+    assert carts.waiting("bob") == [b"1", b"2"]
+
+
+def test_an_id_of_format_14_matches_anything_for_ten_minutes():
+    carts = Replica("snapshot", FORMAT_14)
+    carts.join("w")
+    assert CALL_HEADER in HIDDEN_HEADERS
+    assert [runs(carts, mail(data=data)) for data in (b"1", b"2")] == [True, False]
+    assert carts.state.format == FORMAT_14
+    carts.do(BEGIN_FORMAT[NEWEST_FORMAT]())
+    assert not runs(carts, mail(data=b"2"))
+    pass_minutes(carts)
+    assert runs(carts, mail())
+
+
+class WithId(History):
+    def before_commit(self):
+        self.do(BEGIN_FORMAT[NEWEST_FORMAT]())
+        carts = Carts(lambda: self.state, self.do)
+        carts.join("w")
+        self.do(SendMail("cart", [mail()]))
+        carts.handle("ada")
+        for _ in range(140):
+            self.now += 5000
+            self.do(ExpireRows())
+
+
+@pytest.mark.usefixtures("forked_readers")
+@pytest.mark.parametrize("table", [IDS, ENDS])
+def test_a_salvage_keeps_an_id_that_has_lost_one_of_its_rows(tmp_path, table):
+    history = WithId()
+    path = history.store(tmp_path / "n1")
+    assert not inspect(path).damage
+    damage(path, table.letter)
+    assert inspect(path).damage
+    new, losses = salvaged(path)
+    assert [loss[0] for loss in losses] == ["ids"]
+    with state_in(new) as state:
+        assert state.actors.receipts.remembered.get(mail().ticket, history.now) is not None
