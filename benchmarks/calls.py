@@ -43,11 +43,11 @@ def start(python: str, stack: contextlib.ExitStack) -> dict[str, Process]:
     return processes
 
 
-def count_calls(processes: dict[str, Process], keys: list[str], threads: int) -> Calls:
+def count_calls(processes: dict[str, Process], keys: list[str], threads: int, with_ids: bool) -> Calls:
     """Ask keys that have no state yet, and check the answers."""
     for process in processes.values():
         process.ask("{}")
-    total = int(processes["sender"].ask(json.dumps({"keys": keys, "threads": threads})))
+    total = int(processes["sender"].ask(json.dumps({"keys": keys, "threads": threads, "with_ids": with_ids})))
     for process in processes.values():
         process.send("{}")
     counts = {role: json.loads(process.receive()) for role, process in processes.items()}
@@ -57,13 +57,13 @@ def count_calls(processes: dict[str, Process], keys: list[str], threads: int) ->
     return {role: {function: count / len(keys) for function, count in counts[role].items()} for role in ROLES}
 
 
-def measure(python: str) -> dict[str, Calls]:
+def measure(python: str, with_ids: bool) -> dict[str, Calls]:
     random_keys = [f"k{number}" for number in random.Random(1).choices(range(KEYS), k=LOADED_ASKS)]
     with contextlib.ExitStack() as stack:
         processes = start(python, stack)
-        count_calls(processes, [f"warm{number}" for number in range(IDLE_ASKS)], THREADS)
-        idle = count_calls(processes, [f"new{number}" for number in range(IDLE_ASKS)], 1)
-        return {"under load": count_calls(processes, random_keys, THREADS), "idle": idle}
+        count_calls(processes, [f"warm{number}" for number in range(IDLE_ASKS)], THREADS, with_ids)
+        idle = count_calls(processes, [f"new{number}" for number in range(IDLE_ASKS)], 1, with_ids)
+        return {"under load": count_calls(processes, random_keys, THREADS, with_ids), "idle": idle}
 
 
 def print_functions(title: str, calls: Calls, top: int) -> None:
@@ -85,10 +85,11 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--baseline", metavar="PYTHON", help="also measure the version that is installed for this Python")
     parser.add_argument("--top", type=int, default=0, metavar="N", help="list the N most-called functions of each process")
+    parser.add_argument("--ids", action="store_true", help="give each ask a message_id")
     options = parser.parse_args()
-    rows = {f"{load}, this version": calls for load, calls in measure(sys.executable).items()}
+    rows = {f"{load}, this version": calls for load, calls in measure(sys.executable, options.ids).items()}
     if options.baseline:
-        rows |= {f"{load}, baseline": calls for load, calls in measure(options.baseline).items()}
+        rows |= {f"{load}, baseline": calls for load, calls in measure(options.baseline, options.ids).items()}
     if options.top:
         for title, calls in rows.items():
             print_functions(title, calls, options.top)

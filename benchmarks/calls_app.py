@@ -6,6 +6,7 @@ Another version's Python may run this file, so it imports only the public interf
 from __future__ import annotations
 
 import json
+import os
 import sys
 import threading
 from collections import Counter
@@ -56,13 +57,14 @@ def take_counts() -> Counter[str]:
     return counts
 
 
-def ask_keys(cluster: Cluster, keys: list[str], threads: int) -> int:
+def ask_keys(cluster: Cluster, keys: list[str], threads: int, with_ids: bool) -> int:
     """Ask each key, and return the sum of the answers."""
 
     def ask_each(share: list[str]) -> int:
         total = 0
         for key in share:
-            total += cluster.actor_named("tally", Tally, key=key).ask(Add("visit", 1), timeout=TIMEOUT)
+            message_id = os.urandom(8).hex() if with_ids else None
+            total += cluster.actor_named("tally", Tally, key=key).ask(Add("visit", 1), timeout=TIMEOUT, message_id=message_id)
         return total
 
     # Each thread gets one job, so that the pool adds no calls to an ask.

@@ -16,7 +16,7 @@ from typing import Annotated
 from fastapi import Body, FastAPI, Header, Path, Request, WebSocket, WebSocketDisconnect
 from fastapi.responses import FileResponse, JSONResponse, StreamingResponse
 
-from coterie import CoterieError, InvalidRequest, RowsReset
+from coterie import CoterieError, IdConflict, InvalidRequest, RowsReset
 
 from .agent import LONGEST, Conversation, Draft, Exchange, cluster
 
@@ -39,7 +39,7 @@ RequestId = Annotated[str | None, Header(alias="Idempotency-Key")]
 
 @app.exception_handler(CoterieError)
 async def explain(request: Request, error: CoterieError) -> JSONResponse:
-    return JSONResponse({"detail": str(error)}, 400 if isinstance(error, InvalidRequest) else 503)
+    return JSONResponse({"detail": str(error)}, 400 if isinstance(error, InvalidRequest | IdConflict) else 503)
 
 
 @app.get("/")

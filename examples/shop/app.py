@@ -12,7 +12,7 @@ from typing import Annotated
 from fastapi import FastAPI, Header, Query, Request
 from fastapi.responses import JSONResponse
 
-from coterie import AsyncCluster, ClusterActor, CoterieError, HandlerFailed, InvalidRequest, Publish
+from coterie import AlreadyApplied, AsyncCluster, ClusterActor, CoterieError, HandlerFailed, IdConflict, InvalidRequest, Publish
 
 HOLD = os.environ.get("SHOP_HOLD", "15m")  # how long a reservation lasts
 
@@ -116,7 +116,7 @@ RequestId = Annotated[str | None, Header(alias="Idempotency-Key")]
 
 @app.exception_handler(CoterieError)
 async def explain(request: Request, error: CoterieError) -> JSONResponse:
-    status = 409 if isinstance(error, Refused) else 400 if isinstance(error, InvalidRequest) else 503
+    status = 409 if isinstance(error, Refused | IdConflict | AlreadyApplied) else 400 if isinstance(error, InvalidRequest) else 503
     return JSONResponse({"detail": str(error)}, status)
 
 

@@ -124,6 +124,7 @@ def test_a_repeated_request_deposits_once(load: Any) -> None:
         assert [(await deposit(wallets, 500, key)).json()["balance"] for key in "aaba"] == [500, 500, 1000, 500]
         refused = await deposit(wallets, -1, "c")
         assert (refused.status_code, refused.json()) == (422, {"detail": "the amount must be positive"})
+        assert (await deposit(wallets, 900, "a")).status_code == 422
 
     run_app(wallets, story)
 

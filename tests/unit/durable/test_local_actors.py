@@ -220,14 +220,14 @@ def test_without_strict_a_tell_or_a_timer_that_has_begun_no_work_ends_after_ten_
     assert tries == [*["breaks"] * 10, "ticks", *["breaks"] * 10, "works"]
 
 
-def test_a_message_id_counts_once_for_ten_minutes(actors):
+def test_a_message_id_counts_once_for_20_hours(actors):
     assert [cart(actors).ask(Cart.once), cart(actors).ask(Cart.once)] == [1, 1]
     told = stock(actors, "b").using(message_id="once")
     told.tell(Stock.add, 1)
     with pytest.raises(AlreadyApplied):
         told.ask(Stock.add, 1)
     actors.advance(1)
-    actors.advance(598)
+    actors.advance(20 * 3600 - 2)
     with pytest.raises(AlreadyApplied):
         told.ask(Stock.add, 1)
     actors.advance(3)

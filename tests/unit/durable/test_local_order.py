@@ -5,7 +5,7 @@ from contextvars import ContextVar
 
 import pytest
 
-from coterie import AsyncClusterActor, ClusterActor, Deadlock, HandlerFailed, InvalidRequest, Publish
+from coterie import AlreadyApplied, AsyncClusterActor, ClusterActor, Deadlock, HandlerFailed, InvalidRequest, Publish
 from coterie.testing import LocalActor, LocalActors
 
 
@@ -77,13 +77,16 @@ def test_a_timer_beyond_the_limit_is_refused():
         bell.tell(Bell.flood, 50_000, 50_001)
 
 
-def test_a_message_id_counts_for_exactly_ten_minutes(actors):
+def test_the_reply_of_a_message_id_stays_for_exactly_ten_minutes(actors):
     actors.register(Bell, name="bell")
     counts = []
-    for seconds in (3600, 600, 1):
+    for seconds in (3600, 600):
         actors.advance(seconds)
         counts.append(actors.actor_named("bell", Bell).using(message_id="one").ask(Bell.count))
-    assert counts == [1, 1, 2]
+    assert counts == [1, 1]
+    actors.advance(1)
+    with pytest.raises(AlreadyApplied):
+        actors.actor_named("bell", Bell).using(message_id="one").ask(Bell.count)
 
 
 @pytest.mark.ci

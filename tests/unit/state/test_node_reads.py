@@ -22,6 +22,7 @@ from coterie.state.durable.row_values import RowChanges
 from coterie.state.durable.upkeep import SILENCE, SilentWorkers, TimerFiring
 from coterie.state.durable.user_rows import number_id
 from coterie.state.messages import StateRead
+from coterie.state.remembered_ids import Remembered
 from coterie.state.tables import pack
 from tests.support.cores.keys import START, Carts, Replica, timer
 from tests.support.cores.state_cores import Driven
@@ -116,11 +117,12 @@ def test_a_follower_gets_new_rows_in_pages(site, monkeypatch):
     assert [(list(dict(page.rows)), page.more) for page in pages] == [([1, 2], True), ([3], False)]
 
 
-def test_a_letter_is_logged_with_its_key_and_a_dropped_tell_only_once(site, caplog):
-    for label in ("buy()", "pay()", "pay()"):
-        site.send("ada")
-        site.handle("ada", outputs=[Output("tell", "till", b"1", {CLASS_HEADER: label}, ticket=b"same id", keep=60)])
-    assert caplog.text.count("a tell of the actor 'cart' was dropped") == 1
+def test_a_letter_is_logged_with_its_key_and_a_late_repeat_once_a_minute(site, caplog):
+    site.node.state.actors.receipts.remembered.remember(b"same id", Remembered(1 << 60))
+    for seconds, lines in ((1, 1), (59, 1), (0, 2)):
+        site.do(SendMail("till", [Mail(b"1", {CLASS_HEADER: "pay()"}, b"same id", 660)]))
+        assert caplog.text.count("the actor 'till' has ignored a repeat of pay()") == lines
+        site.node.run(seconds + 0.1)
     log = letter_log.LetterLog(SimpleNamespace(now=float, wall=float, log=logging.getLogger("test")))
     for headers in ({KEY_HEADER: "ada", CLASS_HEADER: "buy()"}, {}):
         log.add(LetterMade("cart", 1.0, headers))

@@ -5,14 +5,14 @@ import time
 import pytest
 
 from coterie.proto.command import encode_command
-from coterie.proto.formats import FORMAT_10, NEWEST_FORMAT
+from coterie.proto.formats import FORMAT_10, FORMAT_14, NEWEST_FORMAT
 from coterie.proto.record_batch import CLASS_HEADER, KEY_HEADER
 from coterie.state.codec import encode_result
 from coterie.state.commands import Acquire, Declined, Done
 from coterie.state.durable.asks import Party
 from coterie.state.durable.commands import BEGIN_FORMAT, ChangeKey, ReviewActors, SendMail, SentOutbox
 from coterie.state.durable.grants import MAX_PASSED
-from coterie.state.durable.messages import LARGE_STATE, REFUSED, Ask, Mail, Output
+from coterie.state.durable.messages import ENDED, LARGE_STATE, REFUSED, Ask, Mail, Output
 from coterie.state.durable.reports import ActorMonitor, backlog_of, facts_of
 from coterie.state.limits import SetLimits
 from coterie.state.tables import text_key, unpack
@@ -82,19 +82,24 @@ def test_a_ticket_of_format_10_matches_any_method(old):
     assert unpack(encode_result(Declined([1], {}))) == [8, [1]]
 
 
+@pytest.mark.parametrize(("form", "target"), [(FORMAT_14, REFUSED), (NEWEST_FORMAT, ENDED)])
 @pytest.mark.parametrize("is_overtaken", [False, True])
-def test_an_actor_never_gets_the_reply_of_another_method(carts, is_overtaken):
+def test_an_actor_never_gets_the_reply_of_another_method(old, is_overtaken, form, target):
+    carts = old
+    carts.do(BEGIN_FORMAT[form]())
     carts.send("ada")
     step = asking(carts, "ada", mail("bob", "buy()", b"t"), outputs=[Output("publish", "sold", b"")])
     commands = [SendMail("cart", [mail("bob", "count()", b"t")]), carts.steps("w", step)]
     for command in reversed(commands) if is_overtaken else commands:
         carts.do(command)
     carts.do(SentOutbox(2, 1, 1))
-    assert carts.state.actors.asks.outcome(Party("cart", "ada"), text_key("ada"), b"").target == REFUSED
+    assert carts.state.actors.asks.outcome(Party("cart", "ada"), text_key("ada"), b"").target == target
     assert carts.waiting("bob") == [b"count()"]
 
 
-def test_a_dropped_tell_between_actors_warns(carts):
+def test_a_dropped_tell_between_actors_warns_in_format_14(old):
+    carts = old
+    carts.do(BEGIN_FORMAT[FORMAT_14]())
     send(carts, mail("ada", "count()", b"t"))
     carts.handle("ada", outputs=[Output("tell", "cart", b"", mail("ada", "buy()").headers, ticket=b"t")])
     assert carts.waiting("ada") == []
