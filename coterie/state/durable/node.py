@@ -120,7 +120,7 @@ class ActorReads:
         self._news = news.NewsReads(state)
         self._letters = LetterLog(ports)
         self._warned: set[str] = set()
-        self._warned_since = 0.0  # The Unix time at which `_warned` was emptied.
+        self._warned_until = -math.inf  # At this time, `_warned` is outdated.
 
     @property
     def wake_at(self) -> float:
@@ -157,9 +157,9 @@ class ActorReads:
                 self._warn(change.text)
 
     def _warn(self, text: str) -> None:
-        if abs((wall := self._ports.wall()) - self._warned_since) >= WARNING_PAUSE:
+        if (now := self._ports.now()) >= self._warned_until:
             self._warned.clear()
-            self._warned_since = wall
+            self._warned_until = now + WARNING_PAUSE
         if text not in self._warned and len(self._warned) < MAX_WARNINGS:
             self._warned.add(text)
             self._ports.log.warning("%s", text)
