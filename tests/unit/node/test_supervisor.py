@@ -130,6 +130,8 @@ def test_blocked_application_delays_stopping_for_less_than_ten_seconds():
 class Exits(HandlerActor):
     """Calls sys.exit on request, and stores the records that it got."""
 
+    strict = False
+
     def __init__(self):
         super().__init__()
         self.received = []
