@@ -84,7 +84,7 @@ def warnings(held: Mapping[Position, Holdings], refused: Mapping[Position, Colle
             found.append(warning_kinds.POSITION_FULL(f"publishes on {named} are refused: {refusal(position, budget)}"))
         elif is_abandoned or size >= budget * WARN_SHARE:
             largest = max(sorted(holdings), key=lambda topic: holdings[topic].size)
-            share = f"{100 * size // budget} % of its position_budget of {_shown(budget)}"
+            share = f"{100 * size // budget or 'less than 1'} % of its position_budget of {_shown(budget)}"
             limit = "its topics refuse publishes" if position.owner is Owner.CLUSTER else "it loses the oldest while it doesn't run"
             text = f"{_subject(position, node)} holds records beyond the retention, most in {largest!r}: {share}. Above that, {limit}"
             found.append(warning_kinds.RECORDS_HELD(f"{text}; {_remedy(position)}"))

@@ -16,7 +16,6 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from coterie import AccessDenied, ActorStatus, Cluster, ClusterActor, Config, HandlerFailed, RegisterHandler
-from coterie.actors.buffer import writer
 from coterie.proto.packing import pack
 from coterie.state.messages import StateRead
 from coterie.testing import LocalCluster, LocalNode
@@ -185,12 +184,12 @@ def test_the_command_in_the_warning_frees_a_hung_actor(cluster: LocalCluster, mo
         free.set()
 
 
-def test_a_gap_shows_in_the_status(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(writer, "HANDLER_PATIENCE", 0.0)  # as if its last process had ended long ago
-    cluster.leader.set_retention("orders.*", records=1)
+def test_a_gap_shows_in_the_status(cluster: LocalCluster) -> None:
     node = stop_its_host(cluster)
-    for _ in range(10):
+    for _ in range(9):
         node.publish("orders.new", 1)
+    cluster.leader.delete_topics("orders.new")
+    node.publish("orders.new", 1)
     eventually(lambda: [topic.retained_from for topic in node.status(local=True).topics if topic.topic == "orders.new"] == [10])
     node.ref.ask(RegisterHandler(Billing, name="billing", topics="orders.*"))
     warning(node, "the actor 'billing' has missed records 1 to 9 of 'orders.new'")

@@ -14,6 +14,7 @@ from coterie.actors.disk.disk_watch import Reserve
 from coterie.actors.messages.requests import Operate
 from coterie.state.positions import move_request
 from coterie.testing import LocalCluster
+from tests.support.processes.commands import clusterctl
 from tests.support.waiting import eventually
 
 DATA = b"x" * 1000
@@ -159,12 +160,31 @@ def test_a_forgotten_function_on_500_topics_stops_nothing_else(start: Start) -> 
         assert (cluster.actor_named("counter").ask(1), double.enqueue(2).result(30)) == (2, 4)
         assert {topic.retained_from for topic in cluster.status().topics if topic.topic.startswith("orders.")} == {1}
 
-        forget(cluster, "billing")
+        done = clusterctl("topics", "forget", "billing", "--addr", cluster.ref.addresses()["http"])
+        assert done.returncode == 0, done.stderr
         eventually(lambda: not cluster.status().warnings)
         eventually(lambda: kept(cluster, "orders.9") == (2, 2))
         assert cluster.publish("orders.7", DATA).seq == 603
         with pytest.raises(InvalidRequest, match="no position 'billing' holds records"):
             forget(cluster, "billing")
+
+
+def test_a_class_holds_only_the_topics_of_its_latest_version(start: Start) -> None:
+    class Ledger(ClusterActor[int]):
+        def on_receive(self, data: bytes) -> None: ...
+
+    def deploy(topics: str | None) -> None:
+        with start() as cluster:
+            cluster.register(Ledger, name="ledger", topics=topics)
+            eventually(lambda: [(each.condition, each.topics or None) for each in cluster.status().actors] == [("running", topics)])
+
+    deploy("orders")
+    with start() as cluster:
+        fill(cluster)
+    deploy(None)
+    with start() as cluster:
+        assert cluster.publish("orders", DATA).seq == 31
+        eventually(lambda: kept(cluster, "orders") == (31, 31))
 
 
 def test_a_position_of_the_previous_release_holds_nothing(start: Start) -> None:
