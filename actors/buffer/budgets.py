@@ -1,4 +1,4 @@
-"""Decides what happens when a position holds records beyond the retention. Pure code.
+"""Applies the budget of each position to the records that it holds. Pure code.
 
 Each position has a budget of its own, so a forgotten one affects only its own topics. `held` measures what the positions hold.
 """

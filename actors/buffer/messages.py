@@ -140,7 +140,7 @@ class HandlerPresent:
 
 @attrs.define(eq=False)
 class HandlerHolds:
-    """From delivery to the buffer writer: the topics that a handler holds after its end.
+    """From delivery to the buffer writer: what a handler holds after its end.
 
     `handler` is "" for the main one. `topics` is a pattern, or None if the handler holds nothing.
     """

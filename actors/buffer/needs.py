@@ -1,4 +1,4 @@
-"""The records that this node's handlers need, and those that the whole cluster needs.
+"""The records that this node's handlers and the cluster's positions need.
 
 The shared state reports the positions of actors and of functions with `each="cluster"`. It applies its commands later than the buffer
 writer gets the records around them, so the records that it can't have considered yet count as needed too.
