@@ -16,12 +16,12 @@ from coterie.actors.buffer.contract import BufferWrite, NewState, StateHead
 from coterie.actors.buffer.lmdb_buffer import LmdbBuffer
 from coterie.actors.commands.sessions import StateSessions
 from coterie.actors.disk.data_dir import DataDir
-from coterie.proto.call_digests import call_digest
+from coterie.proto.call_digests import ID_LIFETIME, call_digest
 from coterie.proto.command import STATE_TOPIC
 from coterie.proto.command_state import chunk_blocks
 from coterie.state.codec import encode
 from coterie.state.limits import SetLimits
-from coterie.state.remembered_ids import ID_LIFETIME, Remembered
+from coterie.state.remembered_ids import Remembered
 from coterie.state.state import SharedState
 from coterie.state.tables import text_key
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from hashlib import blake2b
 from typing import Final
 
+ID_LIFETIME: Final = 20 * 3_600_000  # An id lasts this many milliseconds from its first use. Daily work with a fixed id still runs.
 UNKNOWN: Final = b""  # The calls of 0.11.0 and earlier have this digest, which matches any other.
 _MEANING: Final = 8  # The first bytes stand for the meaning.
 _SENDER: Final = 8  # The next bytes stand for the sender.

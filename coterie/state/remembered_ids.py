@@ -15,7 +15,6 @@ import msgspec
 from coterie.state.table_kinds import Copied, Kind, Scope
 from coterie.state.tables import Tables, pack, time_key
 
-ID_LIFETIME: Final = 20 * 3_600_000  # An id lasts this many milliseconds from its first use. Daily work with a fixed id still runs.
 MAX_IDS: Final = 5_000_000  # The budget. Messages and tasks can each have this many remembered ids.
 # Each user of the tables has its own name, and so its own rows and its own budget.
 MESSAGES: Final = b"m"

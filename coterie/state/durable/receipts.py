@@ -13,13 +13,13 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from coterie.proto.call_digests import UNKNOWN, conflicts
+from coterie.proto.call_digests import ID_LIFETIME, UNKNOWN, conflicts
 from coterie.proto.formats import FORMAT_12
 from coterie.state.durable.grants import Clock
 from coterie.state.durable.mailbox import PAGE_BYTES
 from coterie.state.durable.messages import ID_TIME, ChosenId, Mail, Output, size_of
 from coterie.state.durable.replies import ActorRecord
-from coterie.state.remembered_ids import ID_LIFETIME, MESSAGES, Remembered, RememberedIds
+from coterie.state.remembered_ids import MESSAGES, Remembered, RememberedIds
 from coterie.state.table_kinds import REBUILT, Kind, Scope
 from coterie.state.tables import Table, Tables, number_key, pack, text_key
 

@@ -23,6 +23,7 @@ from coterie.actors.runtime.arguments import plain
 from coterie.actors.runtime.durations import seconds
 from coterie.actors.sender import digest_of_caller
 from coterie.actors.tracing import TRACING
+from coterie.proto.call_digests import ID_LIFETIME
 from coterie.sdk.actor_call import refuse_bypass
 from coterie.sdk.calls import notes, wrappers
 from coterie.sdk.calls.core import TaskOptions
@@ -36,7 +37,6 @@ from coterie.sdk.shared.number_checks import Numbers
 from coterie.state import checks, work_origin
 from coterie.state.messages import random_id
 from coterie.state.ownership import Owned
-from coterie.state.remembered_ids import ID_LIFETIME
 from coterie.state.tasks.commands import HOOK_PREFIX, MAX_HOOKS, MAX_PRIORITY, MAX_SHORT, Enqueue, TaskRecord, Work
 from coterie.taskqueue.tasks import deferred, duplicates, eager_mode, task_spans, waits
 from coterie.taskqueue.tasks.deferred import Deferred, adefer, defer, refusal

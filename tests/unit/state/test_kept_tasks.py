@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from coterie.proto.call_digests import call_digest
+from coterie.proto.call_digests import ID_LIFETIME, call_digest
 from coterie.proto.formats import FORMAT_14, FORMAT_15
 from coterie.state import remembered_ids
 from coterie.state.codec import decode, encode
@@ -13,7 +13,6 @@ from coterie.state.commands import NOTHING, Counted, Done, Refused, Taken
 from coterie.state.durable.commands import BEGIN_FORMAT
 from coterie.state.limit_warnings import reached_limits
 from coterie.state.limits import SetLimits
-from coterie.state.remembered_ids import ID_LIFETIME
 from coterie.state.tasks.commands import AdvanceTasks, ChangeTasks, EndAttempt, Enqueue, Work
 from coterie.state.tasks.reports import report
 from coterie.state.work_origin import FROM_TASK
