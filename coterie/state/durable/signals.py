@@ -54,7 +54,7 @@ def value_key(outcome: Output) -> bytes:
 
 
 def pack_with_digest(row: tuple[object, ...]) -> bytes:
-    """Encode a row whose last field is a digest. Without one, it is a row of format 14."""
+    """Encode a row that ends with a digest. Without one, it is as in format 14."""
     return pack(row if row[-1] else row[:-1])
 
 

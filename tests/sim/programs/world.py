@@ -283,6 +283,7 @@ class World:
 
     current: ClassVar[World]
     max_attempts: ClassVar[int] = MAX_ATTEMPTS
+    unfit = "wait"  # This is the option of the classes.
     calls: ClassVar[type[Calls]] = Calls
     async_calls: ClassVar[type[AsyncCalls]] = AsyncCalls
 
