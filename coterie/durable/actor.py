@@ -15,9 +15,9 @@ from coterie.actors.runtime.on_demand import OnDemand
 from coterie.durable.call.attributes import FREE_NAMES, check_missing, note_assignment
 from coterie.durable.call.call import Inbox, open_call
 from coterie.durable.call.node import ActorNode, AsyncActorNode
-from coterie.durable.call.own_methods import watch_methods
 from coterie.durable.call.own_ref import OwnRef
 from coterie.durable.call.timers import Timers
+from coterie.durable.own_methods import watch_methods
 
 if TYPE_CHECKING:
     from abc import ABCMeta as WithoutABC

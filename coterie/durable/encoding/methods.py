@@ -11,9 +11,9 @@ from typing import Final, NamedTuple
 import pykka
 
 from coterie.actors.errors import InvalidRequest
-from coterie.durable.call.own_methods import as_written, is_forwarder
 from coterie.durable.encoding.codec import Classes, Encoded, encode_message, limited
 from coterie.durable.encoding.exact_messages import as_sent, with_details
+from coterie.durable.own_methods import as_written, is_forwarder
 from coterie.proto.record_batch import CLASS_HEADER, UNSET_HEADER
 from coterie.sdk.calls.annotations import RESULT, Annotations
 from coterie.sdk.payloads import renames
