@@ -56,7 +56,7 @@ OTHER_ATTEMPTS: Final[list[Callable[[], tuple[str, bytes] | None]]] = []
 
 
 def current_sender() -> str:
-    """Return a text for the stored work whose code is running, or "" if there is none.
+    """Return a text for the stored work whose code is running, or else "".
 
     The text is the same in each attempt. Its first word is `message`, `task`, `job` or `record`.
     """

@@ -140,7 +140,7 @@ def digest_in(headers: dict[str, str] | None) -> bytes:
 
 
 def is_unheard(headers: dict[str, str]) -> bool:
-    """Return whether the conflict of a record with a digest must become a dead letter."""
+    """Return whether a conflict of a record with a digest must become a dead letter."""
     return headers[DIGEST_HEADER].endswith(_UNHEARD)
 
 

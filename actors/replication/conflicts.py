@@ -1,4 +1,4 @@
-"""The error and the dead letter of a publish whose message id stands for other data."""
+"""The error and the dead letter of a publish whose id stands for other data."""
 
 from __future__ import annotations
 

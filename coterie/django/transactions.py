@@ -33,7 +33,7 @@ def install() -> None:
 
 
 def install_for_tasks() -> None:
-    """Let tasks wait for the transactions of Django, also in a project without our app."""
+    """Let tasks wait for Django's transactions, also in a project without our app."""
     if TRANSACTIONS.begin is not _begin:
         TRANSACTIONS.begin, TRANSACTIONS.in_thread = _begin, _in_thread
 

@@ -1,4 +1,4 @@
-"""Says what the message id of a publish stands for, so that the cluster sees a conflict."""
+"""Says what the id of a publish stands for, so that the cluster sees a conflict."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from coterie.proto.record_batch import DIGEST_HEADER, digest_header
 
 
 def with_digest(headers: Any, value: object, data: bytes, is_unheard: bool = False) -> Any:
-    """Return the headers of a record with a message id, given its value and the encoding.
+    """Return the headers of a record with an id, given its value and the encoding.
 
     Headers that already have a digest stay as they are. So do invalid ones, which the node refuses.
     """

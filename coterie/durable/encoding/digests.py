@@ -56,7 +56,7 @@ def meaning_of(content: object, digest: bytes) -> bytes:
 
 
 def meaning_for_id(content: object, data: bytes) -> bytes:
-    """Return what the id of a message or a `MethodCall` stands for, given its encoding."""
+    """Return what the id of a message or `MethodCall` stands for, given its encoding."""
     if isinstance(content, MethodCall):
         return meaning_of_call(content.method.__name__, _signature_of(content.method), content.args, content.kwargs, data)
     return meaning_of_value(content, data)
