@@ -391,7 +391,8 @@ class ClusterConsumer(AdditionalConsumer):
         yield from super().stuck()
         stored = self._stored or {}
         for name in (key.removeprefix(STUCK) for key in reversed(stored) if key.startswith(STUCK)):
-            if stored[STUCK + name] >= stored.get(NEXT + name, 1) and name not in self._failing and self._wants(name):
+            is_reported = name in self._failing and self._failing[name].is_stuck
+            if stored[STUCK + name] >= stored.get(NEXT + name, 1) and not is_reported and self._wants(name):
                 yield HandlerTrouble(name, 0, "", True)
 
     def _pass_record(self, topic: TopicQueue) -> None:
