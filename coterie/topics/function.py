@@ -258,7 +258,7 @@ class TopicFunction:
 
 
 def _missing_options(function: object, topics: str, each: str | None, name: str) -> str:
-    """Return the error for a function without `each` or `name`, with the values that 0.11.0 used as defaults."""
+    """Return the error for a missing `each` or `name`, with the defaults of 0.11.0."""
     if each is None:
         problem = "needs `each`: 'cluster' handles a record once, 'node' once on each host, and 'process' in every process"
     else:

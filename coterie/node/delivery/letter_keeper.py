@@ -1,4 +1,4 @@
-"""Stores the dead letter of a record that doesn't fit its topic function as an open one.
+"""Opens the dead letter of a record that doesn't fit its topic function.
 
 The function continues only once that is done, so retention can't remove the letter first.
 """
@@ -45,7 +45,7 @@ class LetterKeeper:
         self._postponed: deque[int] = deque()  # These letters wait for format 15. `_catch_up` runs while there are any.
 
     def keep(self, number: int, data: bytes, headers: dict[str, str]) -> Procedure[None]:
-        """Open a letter, or postpone that so that no topic waits for the end of an upgrade."""
+        """Open a letter, or postpone that, so that no topic waits for an upgrade."""
         if not (yield from self._store(number, data, headers)):
             self._postponed.append(number)
             if len(self._postponed) == 1:
@@ -62,7 +62,7 @@ class LetterKeeper:
                 yield RETRY_PAUSE
 
     def _store(self, number: int, data: bytes, headers: dict[str, str]) -> Procedure[bool]:
-        """Store a letter, however long that takes. Returns False if a node can't read format 15."""
+        """Retry until a letter is stored. Returns False if a node lacks format 15."""
         while True:
             command = request(KeepLetter(headers[FOR_HANDLER], number, data, headers | {KEPT_ON: self._topic}))
             command.continues = True

@@ -1,4 +1,4 @@
-"""Decides which types of an annotation take a message or a record of a named class.
+"""Decides which types of an annotation take a value of a named class.
 
 Actors and topic functions share this rule. The names are those of `payloads.name_of`.
 """
@@ -81,7 +81,7 @@ class Member:
 
 
 def only_fitting(members: Sequence[Member], listed: object, data: bytes) -> object:
-    """Decode data as the only type that fits. The error shows the annotation `listed`."""
+    """Decode data as the only type that fits. Errors show the annotation `listed`."""
     if len(members) == 1:
         return members[0].decode(data)
     values = []

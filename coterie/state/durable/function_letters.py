@@ -1,4 +1,4 @@
-"""Keeps the letters of records that don't fit a topic function, from format 15 on.
+"""Keeps the letters of unfit records of topic functions, from format 15 on.
 
 Unlike an actor's letter, such a letter is on the topic first, and its node then stores it here. Its copy has no id of its own, so its
 `Fate` is stored under `earlier_id`. Its row takes its id from those of actors, so one list can page through both. Pure code.
@@ -134,7 +134,7 @@ class FunctionLetters:
         self._of_actors.set_fate(copy_id(letter), fate)
 
     def dismiss_unkept(self, name: str) -> bool:
-        """Stop counting the letters that only the topic has. Returns whether there were any."""
+        """Stop counting the letters that only the topic has. Returns False for none."""
         totals = self.totals_of(name)
         if totals.unkept:
             self._store(totals._replace(unkept=0, last_unkept=0))

@@ -1,4 +1,4 @@
-"""Reads the open letters of actors and topic functions. They are often personal data.
+"""Reads the open letters of actors and functions. They are often personal data.
 
 op              data                                       answer
 open_letters    [name, key, method, after, most]           a `LetterList` of one name, oldest first. It continues by id

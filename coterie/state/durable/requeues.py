@@ -25,7 +25,7 @@ from coterie.state.durable.table import ActorTable
 
 
 def owns_letters(table: ActorTable, name: str) -> bool:
-    """Return whether a name is that of an actor, or of a function that has had letters."""
+    """Return whether an actor, or a function that has had letters, has this name."""
     return name in table or name in table.function_letters
 
 
