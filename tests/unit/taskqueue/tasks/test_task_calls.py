@@ -329,7 +329,7 @@ def test_a_topic_function_gets_its_record_beside_what_a_decorator_supplies():
         "nothing": session_first(lambda db: got.append((db,))),
     }.items():
         own.on("orders", each="node", name=name)(function)
-        own._functions.receivers.topics[name].handle_sync("orders", b'{"number":1}', mock.Mock(headers={}))
+        own._functions.receivers.topics[name].handle_sync("orders", b'{"number":1}', mock.Mock(headers={}, _class_name=""))
     assert got == [("session", Order(1)), ("session", Order(1)), ("session", b'{"number":1}'), ("session",)]
     own.stop()
 
@@ -341,7 +341,7 @@ def test_a_topic_function_may_import_its_types_for_type_checkers_only():
     def note(about: Delivery, price: Money, log: Missing | None = None):
         got.append((about.topic, repr(price)))
 
-    own._functions.receivers.topics["note"].handle_sync("prices", b'"1.50"', mock.Mock(topic="prices", headers={}))
+    own._functions.receivers.topics["note"].handle_sync("prices", b'"1.50"', mock.Mock(topic="prices", headers={}, _class_name=""))
     assert got == [("prices", "Decimal('1.50')")]
     own.stop()
 
