@@ -57,7 +57,7 @@ def thread_ignores_its_journal() -> Patch:
 def callee_runs_again_as_a_new_message() -> Patch:
     """After a requeue, a failed callee has neither its outcomes nor its uuids."""
     original = journals._again
-    return journals, "_again", lambda ask, failure: original(ask, failure._replace(identity=None))
+    return journals, "_again", lambda ask, failure, form: original(ask, failure._replace(identity=None), form)
 
 
 def repeat_asks_anew() -> Patch:
