@@ -139,7 +139,8 @@ class Outputs:
         for message, ticket, seconds in handled:
             if seconds <= ID_TIME:  # The message has no `message_id`.
                 continue
-            failed = self.failed_in(actor, effects, letters) if failed is None else failed
+            if failed is None:
+                failed = self.failed_in(actor, effects, letters) if effects.outputs else {}
             reply = effects.replies.get(message.seq)
             has_failed = seq_of(message) in failed or (reply is not None and reply.kind == "error")
             had_effect = (

@@ -12,9 +12,11 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from random import Random
+from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
+from coterie.actors import sender
 from coterie.actors.runtime import LATER, LightFuture, clock, presence
 from coterie.sdk.shared import map_copy
 from coterie.state import messages, watches
@@ -93,6 +95,7 @@ def simulated(kernel: Kernel, time: Time, begun: set[tuple[str, str, int]], warn
         *((module, "time", time) for module in (clock, map_copy)),
         (presence, "note_begun", lambda *mark: begun.add(mark)),
         (messages, "_sessions", Random(kernel.seed)),
+        (sender, "os", SimpleNamespace(urandom=Random(kernel.seed).randbytes)),
         (logs.backlog, "put", lambda item: item[0].handle(item[1])),  # its thread would ignore the exceptions of `_Errors`
         (logger, "handlers", [_Errors(kernel, warnings)]),
         (logger, "propagate", False),
