@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from coterie import IdConflict
 from coterie.node.maintenance.check import inspect
 from tests.support.waiting import eventually
 from tools.make_data_dir_used import COMMANDS, HERE, MESSAGE_ID, RECORDS, SESSION, Sum, make, open_node
@@ -32,7 +33,7 @@ def directory(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     return tmp_path / "n1"
 
 
-def test_a_node_continues_from_the_data_directory_of_an_earlier_version(directory: Path) -> None:
+def test_a_node_continues_from_the_data_directory_of_an_earlier_version(directory: Path, request: pytest.FixtureRequest) -> None:
     assert inspect(directory).findings == []
     handler = Sum.start()
     try:
@@ -41,7 +42,12 @@ def test_a_node_continues_from_the_data_directory_of_an_earlier_version(director
             again = cluster.apply("add", COMMANDS[-1], session=SESSION, number=len(COMMANDS))
             assert again.result == b"%d" % sum(map(int, COMMANDS)), "the first result"
             assert cluster.apply("add", b"1").result == b"%d" % (TOTAL + 1)
-            assert cluster.publish("orders", b"twice", message_id=MESSAGE_ID).seq == len(RECORDS) + 1
+            assert cluster.publish("orders", b"once", message_id=MESSAGE_ID).seq == len(RECORDS) + 1
+            if request.node.callspec.params["directory"] == "this version":
+                with pytest.raises(IdConflict):
+                    cluster.publish("orders", b"twice", message_id=MESSAGE_ID)
+            else:  # The id of an earlier version matches any data.
+                assert cluster.publish("orders", b"twice", message_id=MESSAGE_ID).seq == len(RECORDS) + 1
             assert cluster.publish("orders", b"later").seq == len(RECORDS) + 2
             assert cluster.publish_many("many", [b"later"]).first_seq == len(RECORDS) + 1
             (letter,) = cluster.dead_letters().letters
