@@ -119,7 +119,7 @@ class CursorsMoved:
 
 @attrs.define(eq=False)
 class SettingsKnown:
-    """Tells the buffer writer that it has got the settings which the cluster has stored."""
+    """Tells the buffer writer that it now has the cluster's stored settings."""
 
 
 @attrs.define(frozen=True)

@@ -410,7 +410,7 @@ class ReplicationView:
 
 @attrs.define(frozen=True)
 class StoreSettings:
-    """Ask the leader's publisher to store these settings. Returns the index in the log."""
+    """Ask the leader's publisher to store settings. Returns the index in the log."""
 
     settings: StoredSettings
 

@@ -1,4 +1,4 @@
-"""Stores this node's explicit settings of retention in the cluster, once per start.
+"""Stores this node's explicit retention settings in the cluster, once per start.
 
 So a later node without them deletes nothing that they keep. Nodes with different values each follow their own, and the one that started
 last decides the stored value.

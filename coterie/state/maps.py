@@ -28,7 +28,7 @@ GRACE: Final = 0.5
 
 
 def deadline_of(ttl: float | None, now: float) -> float | None:
-    """Return when a value expires. `now` is the time of its log entry, or 0 if unknown."""
+    """Return when a value expires. `now` is its log entry's time, or 0 if unknown."""
     return now + ttl if ttl is not None and now else None
 
 

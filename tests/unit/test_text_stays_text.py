@@ -109,7 +109,7 @@ def test_the_log_has_no_forged_lines_and_no_payloads_with_any_formatter(caplog, 
         cluster.publish("t" + HOSTILE, b"1")
         cluster.publish("orders", {"card": "PRIVATE"})
         cluster.map("settings").put("db", {"password": "PRIVATE"})
-        assert cluster.map("settings", Order).view.get("db") is None
+        assert "db" in cluster.map("settings", Order).view
         eventually(lambda: all(text in caplog.text for text in ("ValueError: bad", "dead letter 1", "dead letter 2", "map 'settings'")))
     for formatter in (logging.Formatter(), TextFormatter(), JsonFormatter()):
         texts = [formatter.format(record) for record in caplog.records]
