@@ -291,7 +291,7 @@ class _Node:
         return node.TransferReply()
 
     def change_topics(self, request: node.ChangeTopicsRequest, call: Call) -> Message:
-        if request.settings:
+        if request.HasField("settings"):
             try:
                 settings = decode_topics(request.settings).settings or NO_SETTINGS
             except WireError as error:
