@@ -195,15 +195,12 @@ class _Address(Generic[M_contra, R_co, S_co, A_co]):
             yield check
         link = first_call.within(self._timeout, self._link)
         while not found:
-            try:
-                yield (applied := link.ask(request(command, self._timeout), block=False))
-                result = applied.get().result
-            except VersionMismatch:
-                if not (isinstance(command, SignalMessage) and command.digest):
-                    raise
+            applied = link.ask(request(command, self._timeout), block=False)
+            yield _ended(applied)
+            if isinstance(applied.error, VersionMismatch) and isinstance(command, SignalMessage) and command.digest:
                 command = command._replace(digest=b"")  # A node of 0.11.0 compares only the encodings of values.
                 continue
-            match decode_result(result):
+            match decode_result(applied.get().result):
                 case Stepped(next=int(after)):
                     command = command._replace(after=after)
                 case Stepped(text=outcome):
@@ -252,6 +249,13 @@ class _Address(Generic[M_contra, R_co, S_co, A_co]):
         if report.refusal and not (report.unknown and is_declared(link, self.name)):
             raise InvalidRequest(report.refusal)
         found.append(report.state)
+
+
+def _ended(future: LightFuture) -> LightFuture:
+    """Return a future that succeeds when this one has a value or an error."""
+    ended = LightFuture()
+    future.on_done(lambda: succeeded().pass_to(ended))
+    return ended
 
 
 def _read(link: Link, message: StateRead, block: bool) -> LightFuture[bytes]:
