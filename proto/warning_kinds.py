@@ -655,8 +655,8 @@ ACTOR_UNUSED: Final = Kind(
     "Check the state and the effects that the warning names, and follow the warning. "
     "Keep keys, methods and names of steps the same in each attempt, as with `self.node.uuid`.",
 )
-MESSAGE_IDS_FULL: Final = Kind(
-    "message_ids_full",
+ACTOR_IDS_FULL: Final = Kind(
+    "actor_ids_full",
     WORK,
     WARNING,
     "The remembered ids of actors' messages fill 80 % of their budget. Beyond the budget, the oldest go before their 20 hours are over.",

@@ -49,7 +49,7 @@ def evicted_replies(state: SharedState, wall: float) -> Iterator[StatusWarning]:
 def crowded_message_ids(state: SharedState) -> Iterator[StatusWarning]:
     ids = state.actors.receipts.remembered
     if ids.is_nearly_full(remembered_ids.MAX_IDS):
-        yield warning_kinds.MESSAGE_IDS_FULL(
+        yield warning_kinds.ACTOR_IDS_FULL(
             f"actors: the cluster remembers {len(ids):,} ids of messages, and forgets the oldest beyond {remembered_ids.MAX_IDS:,}, "
             'so a late repeat may run again; omit the message_id of asks that only read, or register the busiest classes with keep="10m"'
         )
