@@ -532,7 +532,7 @@ class Consumer:
         self._context.due[self] = None
 
     def _skip(self, topic: TopicQueue) -> None:
-        """Pass the record at the cursor. The operator's request has written its dead letter."""
+        """Pass the record at the cursor, whose letter the operator's request has written."""
         self.log.info("%r seq %d is skipped, as an operator has ordered", topic.topic, topic.cursor)
         topic.errors = 0
         self._acks.troubles_changed |= self._failing.pop(topic.topic, None) is not None

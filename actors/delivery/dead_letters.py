@@ -1,4 +1,4 @@
-"""Writes dead letters: records that a handler has rejected, or on which it has given up.
+"""Writes dead letters for the records that a handler has rejected or given up.
 
 A node publishes a dead letter as a record in the dead-letter topic, so every node receives it. The letter has the data and headers of the
 original record, and `dead-letter-…` headers that describe the failure. Each node whose main handler fails on a record writes its own
@@ -232,7 +232,7 @@ class Letters:
         return "" if letter is None else letter.refused or "publishing is in progress"
 
     def warning(self, row: Failing, attempts: int) -> StatusWarning:
-        """Return the warning for a record that gets so many `attempts`. 0: it keeps its place."""
+        """Return the warning for a record with so many `attempts`, where 0 is no limit."""
         limit = f" of {attempts}" if attempts else ""
         whose = f" --name {shlex.quote(self._handler)}" if self._handler else ""
         command = f"coterie topics skip {shlex.quote(row.topic)} {row.seq}{whose}"

@@ -29,7 +29,18 @@ class FindHandlers:
 
 
 class FoundHandler(NamedTuple):
-    """How often a handler has failed on the record `seq` on this node, and its last error."""
+    """How often a handler of this node has failed on a record, and its last error."""
 
     failures: int = 0
     error: str = ""
+
+
+@attrs.define(frozen=True)
+class ForgetHandler:
+    """Asks `Delivery` to end a handler's hold. Returns whether it had one.
+
+    Raises:
+        InvalidRequest: The handler runs.
+    """
+
+    name: str

@@ -1,4 +1,4 @@
-"""Wraps the `async` methods of an actor's class, so that a call sees their coroutines.
+"""Wraps the `async` methods of a class, so that a call sees their coroutines.
 
 A mixin may belong to a library, so it stays unchanged. The actor's class gets methods that forward to it.
 """

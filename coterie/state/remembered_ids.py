@@ -1,4 +1,4 @@
-"""Remembers the ids that callers have chosen, after their work has been forgotten.
+"""Remembers the ids that callers have chosen, after their work has gone.
 
 A feature hands an id over when it drops the message or task, so the budget never shortens the time for which that feature keeps it.
 Only the id's hash and the digest of its call stay, in tables on disk. Pure code. Write to these tables only from format 15 on.

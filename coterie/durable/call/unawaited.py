@@ -67,7 +67,7 @@ _OWN_REFERENCES: Final = _Created(object(), 0, None).count_references()
 
 
 class Unawaited:
-    """The coroutines of one call's waits and methods that may not have begun, numbered from 1."""
+    """The coroutines of one call that may not have begun, numbered from 1."""
 
     def __init__(self) -> None:
         self._created: dict[int, _Created] = {}  # The key is the `id` of the coroutine.

@@ -22,7 +22,7 @@ from coterie.actors.buffer.patterns import PatternIndex, is_literal
 from coterie.actors.delivery.ack_sender import AckSender, SendAcks
 from coterie.actors.delivery.additional import AddHandler, AdditionalConsumer, HandlerCursors, OldRecords, place_of
 from coterie.actors.delivery.consumer import Consumer, DeliveryContext
-from coterie.actors.delivery.messages import CommandsMoved, FindHandlers, FoundHandler
+from coterie.actors.delivery.messages import CommandsMoved, FindHandlers, ForgetHandler, FoundHandler
 from coterie.actors.delivery.settings import DeliverySettings
 from coterie.actors.delivery.topic_queue import TopicQueue
 from coterie.actors.errors import InvalidRequest, NoQuorum, StorageError, describe
@@ -44,7 +44,7 @@ from coterie.actors.replication.metrics import ReplicationMetrics
 from coterie.actors.runtime import LATER, Actor, Crash, LightFuture, Ref
 from coterie.node.delivery.cluster_wide import ClusterConsumer, ClusterLinks, PositionsChanged
 from coterie.node.delivery.feed import Feed
-from coterie.node.delivery.holders import HOLDERS, ForgetHandler, Holders
+from coterie.node.delivery.holders import HOLDERS, Holders
 from coterie.node.delivery.orders import Orders, OrdersChanged
 from coterie.proto import warning_kinds
 from coterie.proto.command import CHANNELS

@@ -8,8 +8,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-import attrs
-
 from coterie.actors.buffer.messages import HandlerHolds
 from coterie.actors.delivery.additional import HandlerCursors
 from coterie.actors.errors import StorageError
@@ -17,17 +15,6 @@ from coterie.actors.runtime import Ref
 
 # In place of topics, this entry has the keys "NAME\0PATTERN". The value is 1 while that position holds its records, and 0 afterwards.
 HOLDERS: Final = "\0holders"
-
-
-@attrs.define(frozen=True)
-class ForgetHandler:
-    """Asks `Delivery` to end a handler's hold. Returns whether it had one.
-
-    Raises:
-        InvalidRequest: The handler runs.
-    """
-
-    name: str
 
 
 class Holders:

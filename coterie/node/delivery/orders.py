@@ -68,7 +68,7 @@ class Orders:
         self._carry_out(value for _, value, _, _ in changes.changes)
 
     def _load(self) -> None:
-        """Read the current skips, since a node that catches up gets a record before its skip."""
+        """Read the skips, since a node that catches up gets a record before its skip."""
         if not self._is_loading:
             self._is_loading = True
             self._context.actor.when_done(self._state(StateRead("items", pack([ORDERS]), LOAD_PATIENCE)), self._loaded)

@@ -10,12 +10,12 @@ from typing import Final
 
 import msgpack
 
+from coterie.actors.delivery.messages import ForgetHandler
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.management.field_names import named
 from coterie.actors.management.requests import Document
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.procedures import Procedure
-from coterie.node.delivery.holders import ForgetHandler
 from coterie.node.operations.state_api import revision_of
 from coterie.proto.packing import pack
 from coterie.proto.untrusted import shown

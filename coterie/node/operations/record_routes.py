@@ -1,4 +1,4 @@
-"""The routes with which operators retry and skip the records of functions and handlers.
+"""The routes that retry and skip the records of functions and handlers.
 
 Both store an order in the shared state, which every node then carries out (`node.delivery.orders`).
 The route in `position_routes` shares their checks and their audit line.
@@ -15,7 +15,7 @@ from coterie.actors.buffer.contract import Gap, ReplicationBuffer
 from coterie.actors.buffer.messages import StoreNow
 from coterie.actors.buffer.reader import Reader, refuse_gap
 from coterie.actors.delivery.dead_letters import letter_for
-from coterie.actors.delivery.messages import FindHandlers, FoundHandler
+from coterie.actors.delivery.messages import FindHandlers, ForgetHandler, FoundHandler
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.management.field_names import named
 from coterie.actors.management.requests import Document, parse_object
@@ -25,7 +25,6 @@ from coterie.actors.messages.requests import Operate
 from coterie.actors.replication.publish_checks import check_timeout, check_topic
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.procedures import Procedure
-from coterie.node.delivery.holders import ForgetHandler
 from coterie.node.operations.actors_api import text_of
 from coterie.node.operations.audit import log_order
 from coterie.node.operations.position_routes import FORGET, forget, position_in
@@ -99,7 +98,7 @@ class RecordRoutes(NamedTuple):
         return {"accepted": True, "letter": letter}
 
     def _find_handler(self, name: str, topic: str, seq: int, timeout: float | None) -> Procedure[FoundHandler]:
-        """Return what this node knows of the handler. Raises InvalidRequest if a skip could have no effect."""
+        """Return what this node knows of a handler that can skip. Raises InvalidRequest."""
         yield self.writer(StoreNow())  # A new record may be only in memory.
         if not 0 < seq < self.buffer.state(topic).next_seq:
             raise InvalidRequest(f"seq={seq}: {topic!r} has no such record on {self.node}; give the number that the status shows")

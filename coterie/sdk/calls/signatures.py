@@ -53,7 +53,7 @@ def fingerprint(function: Callable[..., object]) -> str:
 
 
 def importable_module(function: Callable[..., object]) -> str:
-    """Return the name under which a function's file is imported, or "" without a file.
+    """Return the name under which a function's file is imported, or "".
 
     A script has that name too, and so has a file that uWSGI or mod_wsgi has loaded under a name of its own.
     """

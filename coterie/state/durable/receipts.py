@@ -185,7 +185,7 @@ class Receipts:
         return None if is_cut_short else kept
 
     def _is_free(self, row: TicketRow) -> bool:
-        """Return whether a short `keep` has passed. The ticket outlasts it for its sender."""
+        """Return whether a short `keep` has passed, which the sender's ticket outlasts."""
         if isinstance(row, int) or row.use is None or row.use.free_at is None or row.number == WAITS:
             return False
         return row.use.free_at <= self._running_time()

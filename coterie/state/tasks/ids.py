@@ -76,7 +76,7 @@ class TaskIds:
         return self.remembered.first_end + SLACK
 
     def trim(self, time: int, most: int) -> int:
-        """Remove up to `most` ids that are expired or beyond the budget. Returns how many."""
+        """Remove up to `most` ids that are expired or beyond the budget, and count them."""
         before = len(self.remembered)
         self.remembered.trim(time, most, remembered_ids.MAX_IDS)
         return before - len(self.remembered)

@@ -1,4 +1,4 @@
-"""Warns of an `enqueue` whose id belongs to a failed, a long finished or the calling task.
+"""Warns of an `enqueue` with the id of a failed, finished or calling task.
 
 Other duplicates are what an id is for. The replicated result is the same for all of them, so the caller reads the task from its node.
 """

@@ -18,7 +18,7 @@ removed_options = pytest.mark.parametrize("option", [{"finish": True}, {"finish"
 
 
 def test_type_checkers_know_each_option_of_the_request():
-    set_by_the_library = {"seen", "since", "function"}
+    set_by_the_library = {"seen", "since", "function", "holds", "keeps_order"}
     named_in_each_signature = {"ref", "name", "each"}
     assert set(RegisterOptions.__annotations__) == set(attrs.fields_dict(RegisterHandler)) - set_by_the_library - named_in_each_signature
 
