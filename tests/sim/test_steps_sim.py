@@ -118,11 +118,11 @@ def pause_between_two_steps(seed):
                 other.command(BreakLock(lock.name))
         world.operator.plan(11.0, lambda: None)  # so that the run outlasts the pause
 
-    async def pause_and_charge(payer, attempt, payment, *rest):
+    async def pause_and_charge(payer, attempt, payment, key, token):  # Inputs are known by the names of their parameters.
         if not paused and payment.name == "pay 0":
             paused.append(payer)
             world.kernel.after(0.0, lambda: pause(payer._process))
-        return await charge(payer, attempt, payment, *rest)
+        return await charge(payer, attempt, payment, key, token)
 
     world._payees_of = lambda message: []
     world._stage = lambda message: [[world._payment(message), world._payment(message)]]
