@@ -230,7 +230,7 @@ class Cursor:
 
     def note_starved(self, wait: bytes) -> None:
         """Note that the method has stopped a wait which the replay had held back."""
-        self.has_starved |= bool(self._delayed_for) and wait not in self._ends
+        self.has_starved |= bool(self._delayed_for) and wait not in self._ends and wait not in self.unanswered
 
     def forget_end(self, wait: bytes, timeout: float | None) -> None:
         """Let an unanswered ask count as open, so that it may end at any time."""
@@ -274,7 +274,7 @@ class Cursor:
         """Return whether the missed work may be the undo of a failed or stopped step."""
         has_stopped = (event := self.next) is not None and event.label == PACED and event.kind is EventKind.ENDED
         steps = [self.entries.get(each.wait) for each in instead if each.kind is EventKind.STEP]
-        return has_stopped or any(each is not None and not each.size for each in steps)
+        return has_stopped or self.has_starved or any(each is not None and not each.size for each in steps)
 
     def change_pace(self) -> None:
         """Count an uncaught timeout, since this replay may have used up the timer's time."""
