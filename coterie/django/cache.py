@@ -20,7 +20,6 @@ import pykka
 from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
-from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
 from coterie.actors.errors import ConfigError, CoterieError, InvalidRequest, PayloadTooLarge, VersionMismatch, describe
@@ -29,7 +28,8 @@ from coterie.actors.runtime.arguments import warn_once
 from coterie.actors.runtime.durations import LONGEST
 from coterie.django.cache_checks import refuse_shared_default
 from coterie.django.cache_keys import Pattern, escaped, is_shortened, listable, stored_key
-from coterie.mesh.cache.bounds import COUNTS, checked_name
+from coterie.django.cache_locations import name_in
+from coterie.mesh.cache.bounds import COUNTS
 from coterie.transport.interruptions import raise_if_interrupted
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
 from coterie.transport.logs import Log
@@ -42,7 +42,6 @@ if TYPE_CHECKING:
     from coterie.sdk.shared.cache_client import CacheClient
 
 LOG: Final = Log("coterie.django")
-DEFAULT_NAME: Final = "django"
 _ABSENT: Final = object()
 _UNLOADABLE: Final = object()
 _RAISE: Final = object()  # A call with this in place of an answer raises while the cache is off.
@@ -67,23 +66,6 @@ def _warn(subject: object, text: str) -> None:
 
 def _dumps(value: object) -> bytes:
     return b"%d" % value if type(value) is int and value in COUNTS else pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
-
-
-def name_in(location: object) -> str:
-    """Return the name of the cache for a `LOCATION`."""
-    if isinstance(location, (list, tuple)) and len(location) == 1:
-        (location,) = location
-    if isinstance(location, str) and "://" in location:
-        url = re.fullmatch(r"coterie://(?:localhost)?(?:/+([^?#@:]*?)/*)?", location.strip(), re.IGNORECASE)
-        if url is None:  # it may contain a password, so don't quote it
-            raise ImproperlyConfigured(
-                "CACHES: the LOCATION of coterie.django.Cache is another URL than coterie:// or coterie:///name; use one of these, without host or options"
-            )
-        location = url[1]
-    try:
-        return checked_name(location or DEFAULT_NAME)
-    except InvalidRequest as error:
-        raise ImproperlyConfigured(f"CACHES: LOCATION: {error}") from None
 
 
 def _original_key(key: str) -> str:

@@ -63,7 +63,7 @@ def _aliases_by_cache() -> list[list[str]]:
     aliases: dict[str, list[str]] = {}
     for alias, params in settings.CACHES.items():
         if _is_ours(params.get("BACKEND")):
-            from coterie.django.cache import name_in  # `_is_ours` has imported it
+            from coterie.django.cache_locations import name_in  # `_is_ours` has imported it
 
             with contextlib.suppress(ImproperlyConfigured):  # the backend reports that
                 aliases.setdefault(name_in(params.get("LOCATION", "")), []).append(alias)

@@ -34,7 +34,7 @@ from coterie.proto.grpc_standard import REFLECTION, message
 from coterie.proto.raft_codec import encode_request
 from coterie.proto.raft_messages import AppendRequest, Header, LogEntry, PreVoteRequest
 from coterie.proto.raft_stream import RequestDecoder, ResponseDecoder
-from coterie.proto.record_batch import decode_timed, encode_batch, encode_entry
+from coterie.proto.record_batch import decode_timed, encode_batch, encode_entry, visible
 from coterie.proto.untrusted import dump_json, parse_protobuf
 from coterie.transport.grpc_server import CallRefused
 from tests.support.holds import LISTS, array, check_holds, in_append, lists_in_lists
@@ -287,7 +287,7 @@ def test_long_texts_with_any_characters_are_read(ascii_only):
     text = 'aß漢😀\\"\n' * 50_000
     document = {"topic": "t", "headers": {"long": text, "short": "x"}, "messageId": "m"}
     found = by_http(json.dumps(document, ensure_ascii=ascii_only).encode())()
-    assert found.headers == {"long": text, "short": "x"}
+    assert visible(found.headers) == {"long": text, "short": "x"}
     assert found.message_id == "m"
 
 

@@ -453,8 +453,10 @@ def test_new_leader_counts_no_acknowledgement_twice_and_shows_the_lag_without_ne
     with cluster("n1", "n2", metrics=metrics) as (n1, n2, raft):
         n1.handle()
         n2.handle(lambda topic, data, record: topic == "t" and gate.wait(WAIT) and None)
-        for topic in "uttttt":
-            ask(n1, topic, b"x").get(timeout=WAIT)
+        ask(n1, "u", b"x").get(timeout=WAIT)
+        eventually(lambda: metrics.acks.get(("n2", "u")) == 1)  # Topics have no common order, and "t" blocks the handler of n2.
+        for _ in range(5):
+            ask(n1, "t", b"x").get(timeout=WAIT)
         acks = {("n1", "u"): 1, ("n2", "u"): 1, ("n1", "t"): 5, ("n2", "t"): 0}
         lags = {("n1", "u"): 0, ("n2", "u"): 0, ("n1", "t"): 0, ("n2", "t"): 5}
         eventually(lambda: (metrics.acks, metrics.lags) == (acks, lags))
