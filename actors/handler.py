@@ -46,6 +46,7 @@ from coterie.actors.state_file import StateFile
 from coterie.actors.tracing import TRACING, attributes_of, context_of
 from coterie.proto import record_batch
 from coterie.proto.command_state import chunk_blocks
+from coterie.proto.dead_letter import FIRST_SEQ
 from coterie.proto.erasure import is_placeholder
 
 METHODS: Final = (
@@ -97,9 +98,11 @@ class _Place:
     topic: str = ""
     first_seq: int = 0  # The batch begins with this record.
     done: int = 0  # The handler has finished this many records of the batch.
+    requeued: tuple[str, int, str] = ("", 0, "")  # The latest requeued record has this topic and seq, and had this seq at first.
 
     def describe(self) -> str:
-        return f"record {self.first_seq + self.done} of {self.topic} in {self.handler}"
+        seq = self.first_seq + self.done
+        return f"record {self.requeued[2] if self.requeued[:2] == (self.topic, seq) else seq} of {self.topic} in {self.handler}"
 
 
 class HandlerActor(Actor[Any]):
@@ -400,6 +403,8 @@ class HandlerActor(Actor[Any]):
         seq = batch.first_seq + at if batch.first_seq else 0
         record = Record(batch.topic, seq, batch.index, batch.time, batch.attempt if at == 0 else 1, record_batch.visible(headers))
         record._class_name = headers.get(record_batch.CLASS_HEADER, "") if headers else ""
+        if headers and FIRST_SEQ in headers:
+            self.__place.requeued = batch.topic, seq, headers[FIRST_SEQ]
         letter = batch.letters[at] if batch.letters is not None else None
         with TRACING.current(_deliver_span(batch, record)) if TRACING.on else _UNTRACED:
             if letter is not None and self.__wants_letter_record:

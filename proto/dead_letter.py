@@ -17,6 +17,8 @@ ANSWERED: Final = PREFIX + "answered"  # From format 15 on, the letter of an ask
 REQUEUED: Final = "dead-letter-requeued"  # header of a record that was published again: the number of its dead letter
 # Header of a requeued record: the name of the handler that had failed, unless it was the main one.
 FOR_HANDLER: Final = "dead-letter-handler"
+# Header of a requeued record, and of its letter: the seq that the record had at first. Its calls with ids name that one as their sender.
+FIRST_SEQ: Final = "dead-letter-first-seq"
 # Takes the place of an erased letter, or of a record lost to a damaged disk. Its handler doesn't exist, so all others skip it.
 LOST_RECORD: Final[Record] = [b"", None, {REQUEUED: "0", FOR_HANDLER: "coterie.lost"}]
 

@@ -26,7 +26,7 @@ from coterie.actors.messages import DeadLetter, DeadLettered, Failing, Publish
 from coterie.actors.runtime import LightFuture, WhenDone
 from coterie.actors.runtime.durations import brief_duration
 from coterie.proto import warning_kinds
-from coterie.proto.dead_letter import LETTER_ID, MAILBOX, PREFIX, letter_headers
+from coterie.proto.dead_letter import FIRST_SEQ, LETTER_ID, MAILBOX, PREFIX, letter_headers
 from coterie.proto.record_batch import CLASS_HEADER, Record, content_of
 from coterie.proto.status_warnings import StatusWarning
 from coterie.transport.logs import Log
@@ -69,6 +69,7 @@ def letter_for(
     """Return the `Publish` of a dead letter for the record `seq` of a batch."""
     record = batch.records[seq - batch.first_seq]
     data, headers = content_of(record)
+    first = {FIRST_SEQ: headers[FIRST_SEQ]} if headers and FIRST_SEQ in headers else {}
     letter = DeadLetter(
         letter=0,
         time=0.0,
@@ -80,7 +81,7 @@ def letter_for(
         attempts=attempts,
         reason=reason,
         data=data,
-        headers=application_headers(headers),
+        headers=application_headers(headers) | first,
         handler=handler,
     )
     return write_letter(letters, letter, _class_of(record), stays_open)

@@ -49,7 +49,7 @@ from coterie.proto.errors import brief
 from coterie.proto.record_batch import CLASS_HEADER, Record, digest_header, digest_in, has_ids, visible
 
 OVERHEAD: Final = 8  # A record takes at most this many bytes in a batch, in addition to its data.
-OWN_HEADERS: Final = 9  # A dead letter has up to this many headers in addition to those of its record.
+OWN_HEADERS: Final = 10  # A dead letter has up to this many headers in addition to those of its record.
 OWN_BYTES: Final = 8 << 10  # A dead letter's own headers take at most this many bytes.
 LETTER_RECORDS: Final = 1024  # This many dead letters are accepted although the queue is full.
 LETTER_BYTES: Final = 64 << 20

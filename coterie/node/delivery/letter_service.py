@@ -22,7 +22,7 @@ from coterie.node.delivery.letter_keeper import LetterKeeper
 from coterie.node.delivery.letter_numbers import LetterNumbers
 from coterie.node.operations.actor_letters import letter_of_row, with_call
 from coterie.node.operations.audit import log_requeue
-from coterie.proto.dead_letter import PARTIAL
+from coterie.proto.dead_letter import FIRST_SEQ, PARTIAL
 from coterie.proto.packing import pack
 from coterie.proto.record_batch import CLASS_HEADER, IDENTITY_HEADER, KEY_HEADER, Record, content_of
 from coterie.state import messages as shared_state
@@ -250,6 +250,8 @@ class DeadLetterService(Actor[LetterMessage]):
         if identity := headers.get(IDENTITY_HEADER):  # An actor's message finds its stored outcomes by this header.
             publish.headers = (publish.headers or {}) | {IDENTITY_HEADER: identity}
         if not letter.topic.startswith(MAILBOX):
+            if letter.seq:
+                publish.headers = (publish.headers or {}) | {FIRST_SEQ: headers.get(FIRST_SEQ, str(letter.seq))}
             return (yield from self._publish_again(letter, publish)), ""
         actor = letter.topic.removeprefix(MAILBOX)
         address = {name: headers[name] for name in (CLASS_HEADER, KEY_HEADER) if headers.get(name)}

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from coterie import ClusterActor, IdConflict, Publish, Record
+from coterie import ClusterActor, IdConflict, Publish, Record, RejectRecord
 from coterie.testing import LocalCluster
 from tests.support.hostile.attacked_cluster import call
 from tests.support.waiting import eventually
@@ -86,6 +86,29 @@ def test_a_function_may_repeat_an_id_only_in_a_later_attempt_of_its_record(three
     (letter,) = eventually(lambda: letters_of(three, "stamps.in"), "the second record is a dead letter")
     assert (letter.seq, letter.attempts) == (2, 1) and letter.reason.startswith("IdConflict")
     assert eventually(lambda: seen, "the first record arrives") == [([1, 1], None)]
+
+
+def test_a_requeued_record_repeats_its_ids_as_a_later_attempt(three: LocalCluster) -> None:
+    node, attempts = three.leader, []
+
+    @node.on("receipts.in", each="node", name="receipts")
+    def stamp(number: int) -> None:
+        attempts.append(number)
+        node.publish("receipts.out", len(attempts), message_id="receipt")
+        if len(attempts) < 3:
+            raise RejectRecord("a bad deploy")
+
+    def newest_letter() -> int:
+        return max(letter.letter for letter in letters_of(three, "receipts.in"))
+
+    node.publish("receipts.in", 1, acks="all")
+    for count in (1, 2):
+        eventually(lambda count=count: len(letters_of(three, "receipts.in")) == count, "the record is a dead letter")
+        node.requeue(newest_letter())
+    node.publish("receipts.in", 2, acks="all")
+    eventually(lambda: any(letter.seq == 4 for letter in letters_of(three, "receipts.in")), "another record conflicts")
+    reasons = {letter.seq: letter.reason.partition(":")[0] for letter in letters_of(three, "receipts.in")}
+    assert reasons == {1: "RejectRecord", 2: "RejectRecord", 4: "IdConflict"}
 
 
 def test_a_conflict_without_a_caller_becomes_a_letter_that_can_be_requeued(three: LocalCluster) -> None:
