@@ -9,15 +9,19 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
+import msgpack
+
 from coterie.actors.errors import CoterieError, VersionMismatch
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.procedures import Procedure
 from coterie.proto.dead_letter import FOR_HANDLER
+from coterie.proto.formats import FORMAT_15
+from coterie.proto.packing import pack
 from coterie.proto.record_batch import Record, content_of
 from coterie.state.codec import decode_result
 from coterie.state.durable.letters import KEPT_ON
 from coterie.state.durable.repairs import KeepLetter
-from coterie.state.messages import StateCommand, request
+from coterie.state.messages import StateCommand, StateRead, request
 
 RETRY_PAUSE: Final = 1.0  # A failed attempt is retried after this many seconds.
 
@@ -34,7 +38,7 @@ class LetterKeeper:
     def __init__(
         self,
         topic: str,
-        state: Callable[[StateCommand], LightFuture],
+        state: Callable[[StateCommand | StateRead], LightFuture],
         start: Callable[[Procedure[None]], None],
         stored: Callable[[int], Record | None],
     ) -> None:
@@ -62,7 +66,7 @@ class LetterKeeper:
                 yield RETRY_PAUSE
 
     def _store(self, number: int, data: bytes, headers: dict[str, str]) -> Procedure[bool]:
-        """Retry until a letter is stored. Returns False if a node lacks format 15."""
+        """Retry until a letter is stored. Returns False if format 15 has not begun."""
         while True:
             command = request(KeepLetter(headers[FOR_HANDLER], number, data, headers | {KEPT_ON: self._topic}))
             command.continues = True
@@ -71,6 +75,15 @@ class LetterKeeper:
             except VersionMismatch:
                 return False
             except CoterieError:
+                # A server that is away, and whose version is unknown, also keeps that format from beginning.
+                if (yield from self._lacks_format()):
+                    return False
                 yield RETRY_PAUSE
             else:
                 return True
+
+    def _lacks_format(self) -> Procedure[bool]:
+        try:
+            return bool(msgpack.unpackb((yield self._state(StateRead("format", pack(()), consistency="local")))) < FORMAT_15)
+        except CoterieError:
+            return False

@@ -6,6 +6,8 @@ import pytest
 
 from coterie import NoQuorum, VersionMismatch
 from coterie.node.delivery.letter_keeper import RETRY_PAUSE, LetterKeeper
+from coterie.proto.formats import FORMAT_14, FORMAT_15
+from coterie.proto.packing import pack
 from coterie.state.codec import encode_result
 from coterie.state.commands import Done
 from tests.support.cores.journals import function_letter
@@ -29,11 +31,20 @@ def node():
 
 def test_the_function_waits_until_its_letter_is_stored(node):
     assert next(node.keeping) == ASKED
-    assert node.keeping.throw(NoQuorum("no leader")) == RETRY_PAUSE
+    assert node.keeping.throw(NoQuorum("no leader")) == ASKED
+    assert node.keeping.send(pack(FORMAT_15)) == RETRY_PAUSE
     assert next(node.keeping) == ASKED
     with pytest.raises(StopIteration):
         node.keeping.send(STORED)
     assert not node.started
+
+
+def test_the_function_continues_while_a_server_that_is_away_delays_the_upgrade(node):
+    next(node.keeping)
+    assert node.keeping.throw(NoQuorum("the version of n3 is unknown")) == ASKED
+    with pytest.raises(StopIteration):
+        node.keeping.send(pack(FORMAT_14))
+    assert len(node.started) == 1
 
 
 def test_during_an_upgrade_the_function_continues_and_its_letter_is_opened_later(node):
