@@ -14,7 +14,7 @@ import msgpack
 from coterie.actors.errors import CoterieError, VersionMismatch
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.procedures import Procedure
-from coterie.proto.dead_letter import FOR_HANDLER
+from coterie.proto.dead_letter import FOR_HANDLER, LETTER_ID
 from coterie.proto.formats import FORMAT_15
 from coterie.proto.packing import pack
 from coterie.proto.record_batch import Record, content_of
@@ -60,7 +60,8 @@ class LetterKeeper:
         while self._postponed:
             number = self._postponed[0]
             data, headers = content_of(self._stored(number) or b"")
-            if not headers or (yield from self._store(number, data, headers)):
+            # A node of 0.11.0 may have written the copy first. Nothing records whether such a copy has been requeued, so it is not opened.
+            if not headers or LETTER_ID not in headers or (yield from self._store(number, data, headers)):
                 self._postponed.popleft()
             else:
                 yield RETRY_PAUSE

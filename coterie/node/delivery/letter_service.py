@@ -230,8 +230,10 @@ class DeadLetterService(Actor[LetterMessage]):
                 raise InvalidRequest(f"letter={number} has only a part of its value; correct the actor, and let it send the value again")
             if (letter := stored.letter()) is not None:
                 headers = stored.headers | {KEPT_ON: self._topic}
-                if letter.handler and decode_fates((yield self._read("letter_fates", [earlier_id(number, headers)]))) == [Fate.REQUEUED]:
-                    return letter, with_owner(headers, letter.handler)  # A requeued letter keeps its owner, even if that actor is gone.
+                fates = decode_fates((yield self._read("letter_fates", [earlier_id(number, headers)]))) if letter.handler else []
+                # A requeued letter keeps its owner, even if that actor is gone. An open one may have a copy that names no owner.
+                if fates in ([Fate.REQUEUED], [Fate.OPEN]):
+                    return letter, with_owner(headers, letter.handler)
                 return letter, (yield from self._with_owner(letter, headers, {}))
         if number < end:
             for row in decode_letters((yield self._read("latest_letters", [number + 1, 1, self._topic]))).letters:

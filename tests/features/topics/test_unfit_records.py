@@ -10,7 +10,8 @@ from typing import Any
 import pykka
 import pytest
 
-from coterie import Cluster, InvalidRequest
+from coterie import Cluster, DeadLetter, InvalidRequest
+from coterie.actors.delivery.dead_letters import write_letter
 from tests.support.processes.services import ANY
 from tests.support.waiting import eventually
 
@@ -68,6 +69,20 @@ def test_the_letter_of_another_class_outlasts_its_copy_and_is_requeued_once(clus
     assert got.get(timeout=WAIT) == Refund(1)
     assert cluster.actor_operator(name).requeue()["requeued"] == 0
     assert warnings_about(cluster, name) == []
+
+
+def test_a_requeue_closes_a_letter_whose_copy_a_process_of_the_previous_release_has_written(cluster: Cluster) -> None:
+    copy = write_letter("dead-letters", DeadLetter(0, 0.0, "both", 1, 1, 0.0, "n2", 1, "unfit", b"1", {}, "both"))
+    number = cluster.ref.ask(copy).seq
+    got = deploy(cluster, "both", Order)
+    cluster.publish_many("both", [1, Order(2)])
+    assert got.get(timeout=WAIT) == Order(2)
+    assert len(warnings_about(cluster, "both")) == 1
+
+    got = deploy(cluster, "both", int)
+    cluster.requeue(number)
+    assert got.get(timeout=WAIT) == 1
+    assert cluster.actor_operator("both").letters()["letters"] == []
 
 
 def test_an_operator_closes_all_letters_of_a_function(cluster: Cluster) -> None:

@@ -6,6 +6,7 @@ import pytest
 
 from coterie import NoQuorum, VersionMismatch
 from coterie.node.delivery.letter_keeper import RETRY_PAUSE, LetterKeeper
+from coterie.proto.dead_letter import LETTER_ID
 from coterie.proto.formats import FORMAT_14, FORMAT_15
 from coterie.proto.packing import pack
 from coterie.state.codec import encode_result
@@ -25,8 +26,9 @@ def node():
         commands.append(command.data)
         return ASKED
 
-    keeper = LetterKeeper("letters", state, started.append, {7: [LETTER.data, None, LETTER.headers]}.get)
-    return SimpleNamespace(keeping=keeper.keep(7, LETTER.data, LETTER.headers), commands=commands, started=started)
+    copies = {7: [LETTER.data, None, dict(LETTER.headers)]}
+    keeper = LetterKeeper("letters", state, started.append, copies.get)
+    return SimpleNamespace(keeping=keeper.keep(7, LETTER.data, LETTER.headers), commands=commands, started=started, copies=copies)
 
 
 def test_the_function_waits_until_its_letter_is_stored(node):
@@ -56,3 +58,11 @@ def test_during_an_upgrade_the_function_continues_and_its_letter_is_opened_later
     with pytest.raises(StopIteration):
         later.send(STORED)
     assert node.commands == node.commands[:1] * 3
+
+
+def test_a_copy_from_the_previous_release_is_not_opened_later_since_it_may_have_been_requeued(node):
+    del node.copies[7][2][LETTER_ID]
+    next(node.keeping)
+    with pytest.raises(StopIteration):
+        node.keeping.throw(VersionMismatch("n2 has 0.11.0"))
+    assert list(node.started[0]) == [RETRY_PAUSE]
