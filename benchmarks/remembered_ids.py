@@ -44,7 +44,7 @@ def fill(buffer: LmdbBuffer, count: int, path: Path) -> None:
     for first in range(0, count, PER_COMMIT):
         for number in range(first, first + PER_COMMIT):
             key = text_key("cart", f"order-{number}")
-            ids.remember(key, Remembered(until + number, call_digest(key), (1000,)))
+            ids.remember(key, Remembered(until + number, call_digest(key), (1000, 0, 0, 0)))
         chunks, changes = state.begin_commit()
         blocks = [*StateSessions().blocks(), *chunk_blocks(chunks)]
         head = StateHead(len(ids), len(ids), len(blocks), sum(map(len, blocks)))

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple, Protocol
 import msgspec
 
 from coterie.proto.formats import FORMAT_11, FORMAT_14, FORMAT_15
+from coterie.proto.record_batch import IDENTITY_HEADER
 from coterie.state.durable.grants import Clock
 from coterie.state.durable.messages import (
     CHANGED,
@@ -22,6 +23,7 @@ from coterie.state.durable.messages import (
     REFUSED,
     Ask,
     ChosenId,
+    Identity,
     Mail,
     Output,
     final_error,
@@ -217,7 +219,7 @@ class Asks:
         if self._stored(caller, ask.id) is not None:
             return None
         directory = self._directory
-        mail = ask.mail
+        mail = self._joined(ask)
         ticket = mail.ticket or number_key(directory.clock.revision) + ask.id[:8]
         callee = Party(ask.actor, key_in(mail.headers))
         origin = Origin(ask.topic, ask.seq, token)
@@ -240,6 +242,20 @@ class Asks:
         elif self._wait(new, is_sent=False):
             return Output("ask", ask.actor, mail.data, mail.headers, None, ticket, mail.keep)
         return None
+
+    def _joined(self, ask: Ask) -> Mail:
+        """Return the message of an ask. A retry joins another use of its id."""
+        # A failure without effect has freed the `message_id`, and a retry has a new ticket. So the id alone wouldn't prevent a second run.
+        directory = self._directory
+        mail = ask.mail
+        chosen = ChosenId.of(mail) if directory.clock.format >= FORMAT_15 else None
+        if chosen is None or not chosen.first_ticket or directory.refusal_for(ask.actor, mail.headers):
+            return mail
+        identity = Identity.parse((mail.headers or {}).get(IDENTITY_HEADER, ""))
+        if directory.receipts.knows(mail.ticket) or (identity is not None and identity.is_kept):  # Work that has begun must continue.
+            return mail
+        is_used = directory.receipts.is_done_or_waits(chosen.first_ticket, directory[ask.actor])
+        return mail._replace(ticket=chosen.first_ticket) if is_used else mail
 
     def _refuse_id(self, ask: OpenAsk, why: str) -> None:
         is_final = self._directory.clock.format >= FORMAT_15

@@ -41,6 +41,16 @@ class IdUse(NamedTuple):
     until: int  # The id lasts until this Unix time in milliseconds. With 0, its message has had no effect, so it goes with its ticket.
     free_at: int | None = None  # If the class has `keep`, the id is free from this value of `Counters.clock` on, whatever `until` says.
     end: int = 0  # The ticket's time in `EXPIRING`, once it is settled.
+    has_failed: bool = False  # This is true if its reply is an error.
+
+
+class _Notes(NamedTuple):
+    """The `Remembered.notes` of a `message_id`."""
+
+    born: int = 0
+    has_failed: int = 0
+    has_keep: int = 0
+    reply: int = NO_REPLY  # The reply stays with the id only if the class has `keep`, but may also belong to another ticket.
 
 
 class Labelled(NamedTuple):
@@ -113,10 +123,6 @@ def number_in(row: TicketRow | None) -> int:
     return row[0] if isinstance(row, tuple) else row or NO_REPLY
 
 
-def _kept_reply(kept: Remembered) -> int:
-    return kept.notes[1] if len(kept.notes) > 1 else NO_REPLY
-
-
 @lru_cache(1024)
 def owner_of(actor: str, key: str) -> str:
     """Return a text that stands for a key. Its replies have that as `message_id`."""
@@ -132,7 +138,6 @@ class Receipts:
         self.expiring = tables.open(EXPIRING)
         self.replies = tables.open(REPLIES)
         self.plain = tables.open(PLAIN)
-        # The notes of an id are `IdUse.born`, and, if the class has `keep`, the number of the reply.
         self.remembered = RememberedIds(tables, MESSAGES, self._drop_kept_reply)
         self.counters = Counters()
         # This is true if `expire` may have left expired tickets. It is only a hint for the leader, and no rule reads it.
@@ -155,6 +160,14 @@ class Receipts:
         row = self.tickets.get(ticket)
         return self._recall(ticket, actor) is not None if row is None else not self._is_free(row)
 
+    def is_done_or_waits(self, ticket: bytes, actor: ActorRecord) -> bool:
+        """Return whether a message that has not failed has this `message_id`."""
+        row = self.tickets.get(ticket)
+        if isinstance(row, Labelled) and row.use is not None and not (row.use.has_failed or self._is_free(row)):
+            return True
+        kept = self._recall(ticket, actor)
+        return kept is not None and not _Notes(*kept.notes).has_failed
+
     def first_call(self, mail: Mail, actor: ActorRecord) -> FirstCall | None:
         """Return the earlier message with a ticket. None: the ticket is free for `add`."""
         if not mail.ticket:
@@ -163,7 +176,7 @@ class Receipts:
         if row is None:
             # Messages without an id have a shorter `keep`, unless their timeout is very long. So they cost no second read.
             kept = self._recall(mail.ticket, actor) if mail.keep > ID_TIME else None
-            return None if kept is None else FirstCall(None, kept.call, is_old=len(kept.notes) < 2)
+            return None if kept is None else FirstCall(None, kept.call, is_old=not _Notes(*kept.notes).has_keep)
         if isinstance(row, int):
             return FirstCall(None)
         if row.use is None:
@@ -181,7 +194,8 @@ class Receipts:
         if kept is None or kept.notes[:1] not in ((), (actor.born,)):
             return None
         # A deploy that adds `keep` also frees the ids that have got the default time, or the remedy would take 20 hours.
-        is_cut_short = actor.keep is not None and len(kept.notes) == 1 and kept.until - ID_LIFETIME + actor.keep <= now
+        has_default = bool(kept.notes) and not _Notes(*kept.notes).has_keep
+        is_cut_short = actor.keep is not None and has_default and kept.until - ID_LIFETIME + actor.keep <= now
         return None if is_cut_short else kept
 
     def _is_free(self, row: TicketRow) -> bool:
@@ -200,7 +214,7 @@ class Receipts:
         known = self.tickets.get(ticket)
         number = number_in(known)
         if known is None and (kept := self.remembered.get(ticket, 0)) is not None:
-            number = _kept_reply(kept)
+            number = _Notes(*kept.notes).reply
         row = self.plain.get(number_key(number)) or self.replies.get(number_key(number)) if number > NO_REPLY else None
         return number == WAITS, None if row is None else row[1]
 
@@ -238,10 +252,10 @@ class Receipts:
         if not isinstance(row, Labelled):
             self.tickets.replace(ticket, number)
             return
-        use = row.use and row.use._replace(end=end)
+        use = row.use and row.use._replace(end=end, has_failed=reply is not None and reply.kind == "error")
         if use is not None and use.chosen.first_ticket:
             # The first run has failed, so its ticket may expire at any time, and would leave no id.
-            self._remember(use.chosen.first_ticket, use, NO_REPLY)
+            self._remember(use.chosen.first_ticket, use, number)
             use = use._replace(until=0)
         self.tickets.replace(ticket, Labelled(number, row.label, use))
 
@@ -251,13 +265,15 @@ class Receipts:
         until = use.until if use.free_at is None else counters.time + use.free_at - counters.clock
         if not use.until or until <= counters.time:
             return False
-        notes = (use.born,) if use.free_at is None else (use.born, reply)
+        has_keep = use.free_at is not None
+        notes = _Notes(use.born, int(use.has_failed), int(has_keep), reply if has_keep or use.chosen.first_ticket else NO_REPLY)
         self.remembered.remember(ticket, Remembered(until, use.chosen.digest, notes))
-        return use.free_at is not None
+        return has_keep
 
     def _drop_kept_reply(self, kept: Remembered) -> None:
-        if number := _kept_reply(kept):
-            self._drop_reply(number)
+        notes = _Notes(*kept.notes)
+        if notes.has_keep and notes.reply:
+            self._drop_reply(notes.reply)
 
     def _add_reply(self, reply: Output, has_id: bool) -> int:
         counters = self.counters
