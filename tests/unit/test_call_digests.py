@@ -2,6 +2,7 @@
 
 import inspect
 from dataclasses import dataclass
+from decimal import Decimal
 
 import pydantic
 import pytest
@@ -44,6 +45,8 @@ def value(content):
         (call(42, 500), call(42, 900), True),
         (call(42, 500), call(42, 500, name="refund"), True),
         (value({"a": {0, 8}, "b": 1}), value({"b": 1, "a": {8, 0}}), False),
+        (value(Decimal("10.5")), value(Decimal("10.50")), False),
+        (value(Decimal(10**40)), value(Decimal(10**40 + 1)), True),
         (value([0, 8]), value([8, 0]), True),
         (value(Order(5)), value(Refund(5)), True),
         (value(Change(age=3)), value(Change(age=3)), False),

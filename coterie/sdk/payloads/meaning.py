@@ -11,6 +11,7 @@ import inspect
 import pickle
 from collections.abc import Collection, Mapping, Sequence
 from datetime import date
+from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal
 from enum import Enum
 from typing import Final, NamedTuple
 from uuid import UUID
@@ -22,6 +23,7 @@ from coterie.sdk.payloads.writing import write
 from coterie.transport.interruptions import ignoring_errors
 
 SCALARS: Final = frozenset({str, int, float, bool, type(None)})
+_EXACT: Final = Context(prec=MAX_PREC, Emin=MIN_EMIN, Emax=MAX_EMAX)
 
 
 def meaning_of_value(value: object, data: bytes) -> bytes:
@@ -58,6 +60,8 @@ class Meanings(NamedTuple):
         cls: type = type(value)
         if cls in SCALARS:
             return write(int(value) if self.is_for_ids and isinstance(value, float) and value.is_integer() else value)
+        if self.is_for_ids and isinstance(value, Decimal):  # A database returns 10.50 for the 10.5 of a form.
+            return write(value.normalize(_EXACT))
         if has_fields(cls):
             defaults = defaults_of(cls)
             extra = self.of_value(getattr(value, "__pydantic_extra__", None) or None)
