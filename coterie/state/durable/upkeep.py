@@ -42,6 +42,7 @@ class TimerFiring:
         self._review_at = -math.inf  # No review or expiry is proposed before this time. It is infinite while such a command is under way.
         self._planned = NEVER, math.inf  # The pair has the next due time in Unix milliseconds, and the monotonic time at which to check it.
         self._expiry_due = -math.inf
+        self._probe_at = -math.inf
         self._is_refused = False  # Whether the disks have refused the latest `FireTimers`. A step of the search then takes the next turn.
         self._search = WaitSearch()
 
@@ -77,11 +78,19 @@ class TimerFiring:
             self._ports.when_done(self._propose(ReviewActors(), None), self._reviewed)
         if may_review and now >= self._expire_at(table):
             self._expire(table, now, wall)
-        if now >= self._not_before and table.schedule.none_before <= wall and table.schedule.find_next() <= wall:
+        schedule = table.schedule
+        if now >= self._not_before and ((schedule.none_before <= wall and schedule.find_next() <= wall) or self._must_probe(table, now)):
             self._fire(table, now, wall)
         self._plan(table.schedule.none_before, now)
 
+    def _must_probe(self, table: ActorTable, now: float) -> bool:
+        """Return whether to find out if the disks refuse signals, although nothing is due."""
+        # Otherwise a wait could time out just after the disks have got room, before its refused signal is repeated.
+        is_time = self._is_refused or now >= self._probe_at
+        return is_time and table.format >= FORMAT_15 and any(table.waits.values()) and self._ports.lacks_room()
+
     def _fire(self, table: ActorTable, now: float, wall: float) -> None:
+        self._probe_at = now + CLOCK_CHECK
         command = self._search.step(table, int(wall)) if self._is_refused else FireTimers(FIRE_STEP)
         self._is_refused = False
         must_hold = table.format >= FORMAT_15 and table.schedule.held_until != NEVER and any(table.waits.values())

@@ -3,7 +3,9 @@
 import math
 from types import SimpleNamespace
 
+from coterie.actors.errors import DiskFull
 from coterie.actors.replication.messages import Topology
+from coterie.actors.runtime import LightFuture
 from coterie.state.durable.commands import FireTimers
 from coterie.state.durable.upkeep import TimerFiring
 from tests.support.cores.state_cores import resolved
@@ -14,13 +16,16 @@ class Leader:
 
     Attributes:
         entries: Counts its commands, without those that fire timers.
+        is_full: Whether its disk refuses the commands that fire timers.
     """
 
     def __init__(self, replica, skew=0):
         self._replica = replica
         self._skew = skew
         self.entries = 0
+        self.is_full = False
         ports = SimpleNamespace(now=self._now, wall=lambda: self._now() + skew / 1000, when_done=lambda answer, then: then(answer))
+        ports.lacks_room = lambda: self.is_full
         self._firing = TimerFiring(ports, self._propose)
         self._firing.set_topology(Topology(term=1, leader_id="n1", leads=True))
 
@@ -28,6 +33,10 @@ class Leader:
         return self._replica.now / 1000
 
     def _propose(self, command, session):
+        if self.is_full and isinstance(command, FireTimers):
+            refusal = LightFuture()
+            refusal.fail(DiskFull("the disk is full"))
+            return refusal
         self.entries += not isinstance(command, FireTimers)
         self._replica.now += self._skew
         result = self._replica.do(command)

@@ -17,6 +17,7 @@ from coterie.state.tables import text_key
 from tests.support.cores.journals import ADA, BOB, TILL, mail_for
 from tests.support.cores.keys import START, Replica
 from tests.support.cores.paths import step
+from tests.support.cores.upkeep import Leader
 from tests.support.cores.waits import HOUR, WaitingCalls, ticket_for
 
 EITHER = pytest.mark.parametrize("party", [ADA, TILL], ids=["key", "named"])
@@ -249,6 +250,19 @@ def test_a_signal_counts_before_the_leader_knows_that_the_disks_have_room(away):
     refuse_signals(away, 2 * HOUR)
     away.signal(ADA, "approval")
     assert away.ending(ADA, "approval") == (SIGNALLED, b"true")
+
+
+def test_a_sender_has_time_to_repeat_a_signal_if_the_disks_get_room_just_before_the_timeout(calls):
+    calls.send(ADA)
+    calls.wait_for(ADA, "approval", 8000)
+    leader = Leader(calls.carts)
+    leader.is_full = True
+    leader.run(7)
+    leader.is_full = False
+    leader.run(9)
+    assert list(calls.open_waits(ADA)) == ["approval"]
+    leader.run(3)
+    assert calls.ending(ADA, "approval") == EXPIRED
 
 
 def test_held_waits_end_in_their_order_once_the_senders_have_had_time(calls):
