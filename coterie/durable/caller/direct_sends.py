@@ -59,7 +59,7 @@ def settle_if_done(call: Call, answer: LightFuture) -> bool:
     # The ticket of a declined ask may have a reply too: that of another method, which has used the same `message_id`.
     if isinstance(decode_result(result), Refused | Declined):
         return False
-    output = decode_outcomes(applied.replies).get(call.mail.ticket) if applied.replies else None
+    output = call.reply_in(decode_outcomes(applied.replies)) if applied.replies else None
     if call.mail.asks and output is None:
         return False
     settle(call, output)

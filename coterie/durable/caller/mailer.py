@@ -35,15 +35,16 @@ from coterie.actors.runtime import LightFuture
 from coterie.durable.caller.overload import SHARE, Overload
 from coterie.durable.encoding.call_waits import describe_wait
 from coterie.durable.encoding.failures import error_of
+from coterie.proto.call_digests import conflicts
 from coterie.proto.packing import pack
-from coterie.proto.record_batch import ORIGIN_HEADER
+from coterie.proto.record_batch import CALL_HEADER, ORIGIN_HEADER
 from coterie.sdk.holder import HolderPorts
 from coterie.state.codec import decode_result
 from coterie.state.commands import Declined, Refused
 from coterie.state.durable import ask_queues, wait_queries
 from coterie.state.durable.commands import MAX_MAIL, AskLimit, RegisterActor, SendMail
 from coterie.state.durable.key_queries import decode_key, needs_retry
-from coterie.state.durable.messages import ID_TIME, MAX_DATA, UNTIL_RETRY, Mail, Output, key_in, size_of
+from coterie.state.durable.messages import ID_TIME, MAX_DATA, UNTIL_RETRY, ChosenId, Mail, Output, key_in, size_of
 from coterie.state.durable.replies import decode_actor, decode_outcomes, lost_to_damage, unknown_actor
 from coterie.state.messages import StateRead, outcomes_of, request
 
@@ -91,6 +92,13 @@ class Call:
     @property
     def key(self) -> str:
         return key_in(self.mail.headers)
+
+    def reply_in(self, outcomes: dict[bytes, Output | None]) -> Output | None:
+        """Return the reply to this call, but not that to another use of its id."""
+        reply = outcomes.get(self.mail.ticket)
+        if reply is None or not reply.headers or CALL_HEADER not in reply.headers or (chosen := ChosenId.of(self.mail)) is None:
+            return reply
+        return None if conflicts(bytes.fromhex(reply.headers[CALL_HEADER]), chosen.digest) else reply
 
 
 def settle(call: Call, outcome: Output | BaseException | None) -> None:
@@ -442,16 +450,18 @@ class Mailer:
             self._polls.append((self._ports.now() + RETRY_PAUSE, calls))
             return
         outcomes = decode_outcomes(answer.get())
+        lacks_reply = False
         for call in calls:
-            if (output := outcomes.get(call.mail.ticket)) is not None:
+            if (output := call.reply_in(outcomes)) is not None:
                 self._end(call, output)
             elif call.mail.ticket in outcomes and consistency != "local":
                 # Only a linearizable read proves that there is no reply. In a local read, the node may just be replaying its log.
                 self._end(call, no_reply(call.actor))
+            lacks_reply |= output is None and call.mail.ticket in outcomes
         # Only callers that wait are expected to send again. One thread may hold many futures, so futures say nothing about further
         # messages.
         self._await_callers([call for call in calls if call.waits and call.mail.ticket in outcomes])
-        self._poll(calls, "linearizable" if None in outcomes.values() else "local")
+        self._poll(calls, "linearizable" if lacks_reply else "local")
 
 
 def _trouble_of_named(answer: LightFuture) -> tuple[str, bool]:

@@ -53,7 +53,7 @@ from coterie.state.durable.mailbox import PAGE_BYTES
 from coterie.state.durable.messages import NEEDS_ADOPTION, NEEDS_STRICT, Number, Output, Ticket, size_of
 from coterie.state.durable.outbox import OutboxSender
 from coterie.state.durable.outputs import LetterMade, MailDropped
-from coterie.state.durable.receipts import Settled
+from coterie.state.durable.receipts import ID_KEEP, Settled
 from coterie.state.durable.repairs import Orders
 from coterie.state.durable.replies import GrantedKey, GrantPage
 from coterie.state.durable.table import MailArrived, Ordered
@@ -309,7 +309,7 @@ class ActorReads:
         for ticket in tickets:
             waits, reply = receipts.outcome(ticket)
             if not waits:
-                found[ticket] = reply
+                found[ticket] = receipts.signed(ticket, reply) if reply is not None and reply.keep >= ID_KEEP else reply
                 size += 0 if reply is None else size_of(reply)
             if size >= PAGE_BYTES:
                 break

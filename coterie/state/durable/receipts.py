@@ -15,6 +15,7 @@ import msgspec
 
 from coterie.proto.call_digests import ID_LIFETIME, UNKNOWN, conflicts
 from coterie.proto.formats import FORMAT_12
+from coterie.proto.record_batch import CALL_HEADER
 from coterie.state.durable.grants import Clock
 from coterie.state.durable.mailbox import PAGE_BYTES
 from coterie.state.durable.messages import ID_TIME, ChosenId, Mail, Output, size_of
@@ -217,6 +218,13 @@ class Receipts:
             number = _Notes(*kept.notes).reply
         row = self.plain.get(number_key(number)) or self.replies.get(number_key(number)) if number > NO_REPLY else None
         return number == WAITS, None if row is None else row[1]
+
+    def signed(self, ticket: bytes, reply: Output) -> Output:
+        """Let a reply name its call, if `keep` can pass its id on before it is read."""
+        row = self.tickets.get(ticket)
+        if not isinstance(row, Labelled) or row.use is None or row.use.free_at is None:
+            return reply
+        return reply._replace(headers=(reply.headers or {}) | {CALL_HEADER: row.use.chosen.digest.hex()})
 
     def reply(self, ticket: bytes) -> Output | None:
         return self.outcome(ticket)[1]

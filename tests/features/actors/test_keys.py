@@ -6,12 +6,24 @@ import json
 import queue
 import threading
 import tracemalloc
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass, field
 from uuid import uuid4
 
 import pytest
 
-from coterie import AsyncCluster, AsyncClusterActor, Cluster, ClusterActor, DeadlineExceeded, HandlerFailed, IdConflict, InvalidRequest
+from coterie import (
+    AlreadyApplied,
+    AsyncCluster,
+    AsyncClusterActor,
+    Cluster,
+    ClusterActor,
+    DeadlineExceeded,
+    HandlerFailed,
+    IdConflict,
+    InvalidRequest,
+)
 from coterie.durable.running import key_runner
 from tests.support.actors import letters
 from tests.support.waiting import TIMEOUT, eventually
@@ -333,6 +345,28 @@ def test_a_caller_learns_that_another_call_has_used_its_message_id(cluster, run,
             send(Cart.add, "pen")
     assert cart.ask(Cart.add, "book") == 1
     assert cart.using(message_id="two").ask(Cart.add, "pen") == 2
+
+
+class Echo(ClusterActor[None]):
+    def echo(self, number: int) -> int:
+        return number
+
+
+def test_with_keep_0_no_ask_gets_the_reply_of_the_next_call_with_its_id(cluster, run):
+    run(Echo, "echo", each="key", keep=0)
+    echo = cluster.actor_named("echo", Echo, key="ada").using(message_id="one")
+
+    def replies_to(number):
+        replies = set()
+        for _ in range(100):
+            with suppress(IdConflict, AlreadyApplied):
+                replies.add(echo.ask(Echo.echo, number))
+        return replies
+
+    with ThreadPoolExecutor(3) as pool:
+        replies = list(pool.map(replies_to, range(3)))
+    assert [each - {number} for number, each in enumerate(replies)] == [set()] * 3
+    assert [echo.ask(Echo.echo, number) for number in range(3)] == [0, 1, 2]
 
 
 @pytest.mark.parametrize("key", [None, "ada"])
