@@ -137,6 +137,14 @@ def test_records_wait_for_a_function_with_a_broken_annotation(cluster: Cluster) 
     assert not cluster.dead_letters("broken").letters
 
 
+def test_without_strict_a_broken_annotation_leaves_an_open_letter(cluster: Cluster) -> None:
+    @cluster.on("lenient.broken", each="cluster", name="lenient.broken", strict=False)
+    def book(order: Missing) -> None: ...  # type: ignore[name-defined]  # noqa: F821
+
+    cluster.publish("lenient.broken", Order(1), acks="all")
+    assert [(each.attempts, each.fate) for each in eventually(lambda: cluster.dead_letters("lenient.broken").letters)] == [(2, "open")]
+
+
 def test_a_wrong_value_of_the_option_is_refused() -> None:
     with pytest.raises(InvalidRequest, match="unfit='drop': use 'wait' or 'letter'"):
         deploy(Cluster(node_id="n1"), "wrong", Order, unfit="drop")
