@@ -15,6 +15,7 @@ from functools import partial
 from itertools import count
 from typing import Final
 
+import attrs
 import msgpack
 import msgspec
 
@@ -141,16 +142,19 @@ class StateCore:
         self.needs = NeedReports()
         self.digests = Digests()
         self._has_leader = self._leads = False
+        self._term = 0
+        self._log_clock = math.inf  # This is the time of the latest applied entry, minus `ports.now()` when it was applied.
+        of_values = attrs.evolve(ports, wall=self._time_of_reads)
         self._reads = CurrentReads(CHANNEL, ports, self.progress)
         self._proposals = Proposals(origin, timeout, ports.propose, self._reads, lambda: self.sessions)
         self._processes = Processes(node, self.state, ports, self._propose, origin.hex())
         self._clients = Clients(self.state, ports)
         self._leading = Leading(self.state, ports, self._propose)
-        self._watches = StateWatches(node, self.state, ports, self.progress)
+        self._watches = StateWatches(node, self.state, of_values, self.progress)
         self._tasks = TaskNode(node, self.state, ports, self._propose, self._processes.is_attached)
         self._format = FormatGate(node, self.state, ports, self._propose_for_format, self._admit, limits or SetLimits())
         self._format_sessions = count(1)
-        self._stores = store_node.StoreNode(self.state, ports)
+        self._stores = store_node.StoreNode(self.state, of_values)
         self._actors = actor_node.ActorReads(node, self.state, ports, self.progress, self._propose)
         self._aside = StandingAside(node, ports, self._propose, self.progress)
         self._processes.gives_up = self._aside.gives_up
@@ -187,6 +191,7 @@ class StateCore:
     def _note(self, message: WatchMap | WatchOwned | StopWatch | ProcessStarted | ProcessEnded | ClientsHeard | Topology) -> None:
         if isinstance(message, Topology):
             self._has_leader, self._leads = bool(message.leader_id), message.leads
+            self._term = message.term
             self._reads.set_topology(message)
             self._leading.set_topology(message)
             self._format.set_topology(message)
@@ -412,6 +417,7 @@ class StateCore:
             return
         now = self._ports.now()
         self.progress.advance(index, now)
+        self._log_clock = time - now if time else math.inf
         self._leading.applied(state.changes, now)
         self._format.applied()
         if state.tasks.used:
@@ -516,9 +522,16 @@ class StateCore:
                 WaitingRead(message.op, size, reply, self._ports.now() + timeout, partial(self._answer, message, reply), timeout)
             )
 
+    def _time_of_reads(self) -> float:
+        """Return the time by which reads leave out expired values."""
+        # The leader's clock sets the deadlines, so a follower whose own clock is ahead must not hide values. But entries of earlier
+        # terms may be from before a downtime, and then they don't tell the time.
+        knows_leaders_time = self._has_leader and not self._leads and self.state.term == self._term
+        return min(self._ports.wall(), self._log_clock + self._ports.now() if knows_leaders_time else math.inf)
+
     def _query(self, message: StateRead) -> bytes | Callable[[], bytes]:
         age = self._ports.now() - self.progress.confirmed_at
-        sources = queries.Sources(self.state, self._processes, self._tasks, age, self._clients, self._ports.wall())
+        sources = queries.Sources(self.state, self._processes, self._tasks, age, self._clients, self._time_of_reads())
         return queries.answer(sources, message.op, message.data)
 
     def _answer(self, message: StateRead, reply: LightFuture) -> None:

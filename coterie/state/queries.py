@@ -69,7 +69,7 @@ class Sources(NamedTuple):
     tasks: TaskNode
     age: float
     clients: Clients | None = None
-    wall: float = 0.0  # This is the node's time, in seconds since the epoch.
+    wall: float = 0.0  # Reads leave out the values that are overdue at this time, in seconds since the epoch.
 
 
 def job_document(job: JobRecord, now: int) -> dict[str, Any]:

@@ -9,7 +9,7 @@ import pytest
 from coterie.actors.replication.messages import Topology
 from coterie.proto.formats import FORMAT_14
 from coterie.proto.packing import pack
-from coterie.state.commands import NOTHING, Counted, Delete, Done, PutKey
+from coterie.state.commands import NOTHING, BeginTerm, Counted, Delete, Done, PutKey
 from coterie.state.messages import GetTasks, StateRead, WatchMap
 from coterie.state.state import SharedState
 from coterie.state.stores import entries
@@ -145,3 +145,21 @@ def test_format_14_counts_only_running_time():
     node = Driven(form=FORMAT_14)
     after_downtime(node)
     assert (node.state.format, read(node, "keys"), present(node, "minute")) == (FORMAT_14, ["hour", "minute"], ["minute"])
+
+
+def test_a_follower_whose_clock_is_ahead_reads_by_that_of_its_leader(node):
+    node.core.apply = partial(node.core.apply, time=time.time() - 600)
+    node.apply(BeginTerm(1), PutKey("m", "k", b"7", ttl=60.0), PutStored("s", "k", b"7", 9000, 60.0))
+    receiver = Receiver()
+    assert (read(node, "keys"), present(node, "k")) == (["k"], ["k"])
+    node.ask(WatchMap("m", receiver))
+    assert [key for key, *_ in receiver.seen[0].changes] == ["k"]
+    node.run(61)
+    assert (read(node, "keys"), present(node, "k")) == ([], [])
+
+
+def test_a_follower_reads_by_its_own_clock_until_a_new_leader_has_written(node):
+    node.core.apply = partial(node.core.apply, time=time.time() - 600)
+    node.ask(Topology(term=2, leader_id="n2"))
+    node.apply(BeginTerm(1), PutKey("m", "k", b"7", ttl=60.0))
+    assert read(node, "keys") == []
