@@ -151,7 +151,7 @@ class _Requests[T]:
 
     def _origin(self) -> tuple[int, bool]:
         """Return the fields `source` and `accepted` of a command."""
-        return self._source, self.budget is None and (work_origin.continues() or bool(current_sender()))
+        return self._source, self.budget is None and (work_origin.of_caller() != work_origin.NEW or bool(current_sender()))
 
     def _incr(self, key: str) -> IncrStored:
         return IncrStored(self.name, plain(key), self._sent_budget, *self._origin())

@@ -12,7 +12,8 @@ import pytest
 
 from coterie import AsyncCluster, Cluster, InvalidRequest, StoreStatus, UndecodablePayload
 from coterie.node import metrics_updater as metrics
-from coterie.state.stores import reports
+from coterie.state import work_origin
+from coterie.state.stores import entries, reports
 from coterie.testing import FREE_PORT, LocalCluster
 from tests.support.clients import SECRET, client_of
 from tests.support.http import fetch
@@ -214,3 +215,22 @@ def test_a_caller_without_a_budget_leaves_that_of_the_store(nodes):
         node.store(name).put("b", 2)
     budgets = {store.name: store.budget for store in node.status().stores}
     assert (budgets["large"], budgets["unbudgeted"]) == (3 << 30, 1 << 30)
+
+
+def test_a_full_store_without_a_budget_takes_only_the_puts_of_accepted_work(tmp_path, monkeypatch):
+    monkeypatch.setattr(entries, "UNBUDGETED_BYTES", 1000)
+    with LocalCluster(1, directory=tmp_path, request_timeout=WAIT) as cluster:
+        node = cluster["n1"]
+        store = node.store("exports", bytes)
+
+        @node.task
+        def export(key):
+            return store.put(key, bytes(600))
+
+        store.put("first", bytes(600))
+        with pytest.raises(InvalidRequest, match="refuses values beyond 1,000"):
+            store.put("outside", bytes(600))
+        assert export.enqueue("of_task").result(WAIT)
+        monkeypatch.setattr(work_origin, "IN_TASK", [lambda: True])  # Celery's adapter reports its running tasks like this.
+        assert store.put("of_celery", bytes(600))
+        assert set(store.get_many(["first", "outside", "of_task", "of_celery"])) == {"first", "of_task", "of_celery"}
