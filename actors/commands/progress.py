@@ -20,12 +20,14 @@ class CommandProgress:
         stored: The last command that this node has.
         committed: The last command that is known to be committed.
         confirmed_at: The latest time at which the copy certainly had all committed commands.
+        is_new: The node has started without commands, and has not caught up yet.
         error: Why this node can apply no further command.
     """
 
     def __init__(self, now: float) -> None:
         self.applied = self.stored = self.committed = 0
         self.confirmed_at = -math.inf
+        self.is_new = False
         self.error: CoterieError | None = None
         self._started = self._moved_at = self._behind_since = now
 

@@ -146,6 +146,7 @@ class StateActor(Actor[StateMessage]):
         self.core.digests = others.digests
         self._progress = self.core.progress
         self._progress.stored = stored
+        self._progress.is_new = not stored
         self._snapshots = Snapshots(others.buffer, STATE_TOPIC, settings.snapshot_every, settings.snapshot_bytes)
         self._own_index = self._snapshots.index  # of the state that this node had stored. It loads a later one only from another node
         self._batches: deque[NewBatch] = deque()  # in order, but there may be gaps between them
@@ -388,6 +389,7 @@ class StateActor(Actor[StateMessage]):
         awaited, self._awaited = self._awaited, []
         for command, reply in awaited:
             if command <= self._progress.applied:
+                self._progress.is_new = False  # Only the node's catch-up awaits commands here.
                 reply.set(True)
             elif self._progress.error is not None or self.actor_stopped.happened:
                 reply.fail(self._progress.error or CoterieError("the node is stopping"))

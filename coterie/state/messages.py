@@ -299,6 +299,7 @@ class MapChanges:
         part, rows: The number of a part of a large snapshot, from 1 on, and the msgpack of its changes.
             The message with `snapshot` follows. It has the number of the last part, and the changes to apply to the parts.
         grouped: The node knows `WatchMap.group`, so the age of an idle copy comes with `MapsConfirmed`.
+        is_partial: The node has started without any state and has not caught up yet, so it may lack keys of any age.
     """
 
     map: str
@@ -310,6 +311,7 @@ class MapChanges:
     part: int = 0
     rows: bytes = b""
     grouped: bool = False
+    is_partial: bool = False
 
 
 @attrs.define(eq=False)

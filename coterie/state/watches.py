@@ -212,7 +212,8 @@ class MapWatch(WatchQueue):
     def _changes(self, rows: tuple[KeyRow, ...], watches: StateWatches, snapshot: bool = False, part: int = 0) -> MapChanges:
         self._live = watches.live
         confirmed = self._confirmed_at - self.answered_at
-        return MapChanges(self.map, rows, self._revision, snapshot, watches.live, confirmed, part, grouped=bool(self.group))
+        more = {"grouped": bool(self.group), "is_partial": watches.is_partial}
+        return MapChanges(self.map, rows, self._revision, snapshot, watches.live, confirmed, part, b"", **more)
 
     @property
     def behind(self) -> bool:
@@ -374,6 +375,11 @@ class StateWatches:
     def of_maps(self) -> bool:
         """Whether any receiver needs to know the age of its copy of a map."""
         return self._maps > 0
+
+    @property
+    def is_partial(self) -> bool:
+        """See `MapChanges`."""
+        return self._progress.is_new
 
     def remember_changes(self) -> None:
         """Keep the latest changes from now on. See `WatchMap.after`."""

@@ -294,10 +294,10 @@ class MapCopy:
             self._retry()
 
     def _await_first_maps(self) -> None:
-        """Refuse the snapshot of a node without data, which would look like an empty map."""
+        """Refuse the snapshot of a new node, which could look like an empty map."""
         if time.monotonic() >= self._patient_until:
             error = NoQuorum(
-                f"map {self.name!r}: this node has never had the cluster's maps, and no leader answers, so the view has no content; "
+                f"map {self.name!r}: this node has never had the cluster's maps, and can't get them now, so the view has no content; "
                 "see `coterie status` for why, and read it again",
                 reason="no_leader",
             )
@@ -336,7 +336,7 @@ class MapCopy:
                 self.catch_up()  # The node has restarted, and lacks the latest changes.
                 return
             was_confirmed = self._confirmed or (message.confirmed is not None and message.confirmed > -math.inf)
-            if message.revision == 0 and not (was_confirmed or view._loaded):
+            if (message.revision == 0 or message.is_partial) and not (was_confirmed or view._loaded):
                 self._await_first_maps()
                 return
         if message.snapshot:

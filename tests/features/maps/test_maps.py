@@ -242,14 +242,17 @@ def test_a_view_is_not_empty_because_its_node_has_just_started(early: MapChanges
     maps.close()
 
 
-def test_a_view_raises_until_its_node_has_had_the_maps(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    "early", [MapChanges("blocked", (), 0, snapshot=True), MapChanges("blocked", (), 3, snapshot=True, is_partial=True)]
+)
+def test_a_view_raises_until_its_node_has_had_the_maps(early: MapChanges, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(map_copy, "PATIENCE", 0.0)
     node = StartingNode()
     maps = Maps(lambda: node, Map)
     blocked = maps.get("blocked", None).view
     with ThreadPoolExecutor(1) as threads:
         read = threads.submit(lambda: "eve" in blocked)
-        eventually(lambda: node.streams)[0].ask(MapChanges("blocked", (), 0, snapshot=True)).get(timeout=20)
+        eventually(lambda: node.streams)[0].ask(early).get(timeout=20)
         with pytest.raises(NoQuorum, match="has never had the cluster's maps"):
             read.result(20)
         node.has_quorum = True

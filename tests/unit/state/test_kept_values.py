@@ -66,6 +66,21 @@ def test_only_an_explicit_budget_changes_that_of_a_store_even_if_it_was_empty(no
     assert present(node, *KEYS, "kx") == ["kx"]
 
 
+def test_an_empty_store_remembers_its_latest_budget(node):
+    for budget in (2000, 4000):
+        node.do(PutStored("s", "first", KILO, budget))
+        node.do(DeleteStored("s", "first"))
+    node.apply(*map(unset, KEYS))
+    assert present(node, *KEYS) == KEYS[6:]
+
+
+def test_the_groups_of_a_store_without_a_budget_refuse_only_new_work(node, monkeypatch):
+    monkeypatch.setattr(entries, "UNBUDGETED_BYTES", 1000)
+    part = AddPart("s", "g", "p", bytes(2000), 9000, source=UNSET)
+    assert "would exceed" in node.do(part).text
+    assert node.do(part._replace(accepted=True)) == Counted(1)
+
+
 def test_a_default_budget_applies_to_a_store_without_one(node):
     for key in KEYS:
         node.do(PutStored("s", key, KILO, 2000, source=DEFAULT))
@@ -163,3 +178,22 @@ def test_a_follower_reads_by_its_own_clock_until_a_new_leader_has_written(node):
     node.ask(Topology(term=2, leader_id="n2"))
     node.apply(BeginTerm(1), PutKey("m", "k", b"7", ttl=60.0))
     assert read(node, "keys") == []
+
+
+def test_a_new_node_says_that_its_maps_may_be_partial(node):
+    node.core.progress.is_new = True
+    node.apply(PutKey("other", "k", b"7"))
+    receiver = Receiver()
+    node.ask(WatchMap("m", receiver))
+    node.run(20)
+    assert [(each.snapshot, each.revision > 0, each.is_partial) for each in receiver.seen[:1]] == [(True, True, True)]
+
+
+def test_a_touch_moves_the_deadline_and_a_closed_group_has_none(node):
+    apply = node.core.apply
+    node.core.apply = partial(apply, time=time.time() - 600)
+    node.apply(PutStored("s", "touched", b"7", 9000, 60.0), TouchStored("s", "touched", 3600.0))
+    node.apply(AddPart("s", "closed", "p", b"1", 9000), PutStored("s", "closed", b"", 9000, 60.0))
+    node.core.apply = partial(apply, time=time.time())
+    assert present(node, "touched") == ["touched"]
+    assert node.do(AddPart("s", "closed", "p", b"1", 9000)) == NOTHING
