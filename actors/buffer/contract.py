@@ -22,6 +22,7 @@ import attrs
 
 from coterie.actors.buffer.storage import Row, RowChange, Storage
 from coterie.actors.messages import Retention
+from coterie.actors.runtime.durations import LONGEST
 from coterie.proto.command import COMMANDS_TOPIC
 from coterie.proto.record_batch import time_of
 from coterie.proto.topic_command import NO_SETTINGS, Rule, StoredSettings
@@ -559,7 +560,8 @@ def as_retention(rule: Rule) -> Retention:
 
 
 def as_rule(retention: Retention) -> Rule:
-    return Rule(retention.pattern, retention.records, retention.size, None if retention.age is None else int(retention.age * 1000))
+    age = None if retention.age is None else int(min(retention.age, LONGEST) * 1000)
+    return Rule(retention.pattern, retention.records, retention.size, age)
 
 
 def _longest_first(rules: Iterable[Retention]) -> Sequence[Retention]:
