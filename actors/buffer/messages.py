@@ -9,6 +9,7 @@ import attrs
 from coterie.actors.buffer.contract import IdBlock, KnownMessageId, NewState, StoredBatch
 from coterie.proto.command import COMMANDS_TOPIC
 from coterie.proto.record_batch import Record
+from coterie.proto.topic_command import NO_SETTINGS, StoredSettings
 
 
 class NewBatch(NamedTuple):
@@ -119,7 +120,14 @@ class CursorsMoved:
 
 @attrs.define(eq=False)
 class SettingsKnown:
-    """Tells the buffer writer that it now has the cluster's stored settings."""
+    """Tells the buffer writer that it now has the cluster's stored settings.
+
+    Attributes:
+        settings, applied: A node without the log has got these settings from the leader. They count until it has a later entry.
+    """
+
+    settings: StoredSettings = NO_SETTINGS
+    applied: int = -1
 
 
 @attrs.define(frozen=True)

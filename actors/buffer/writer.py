@@ -203,6 +203,7 @@ class BufferWriter(Actor[BufferWriterMessage]):
         self._results_anew = False
         # This maps each command channel to the first command that must be kept, or to None if there is none.
         self._holds = {channel: _first_hold(state, channel) for channel in CHANNELS}
+        self._of_leader = SettingsKnown()
         self._begin(state, next_seqs)
 
     def _begin(self, state: BufferState, next_seqs: Mapping[str, int]) -> None:
@@ -210,14 +211,16 @@ class BufferWriter(Actor[BufferWriterMessage]):
         self._behind = {t: s.next_seq for t, s in state.topics.items() if next_seqs.get(t, 1) < s.next_seq}
         self._applied_stored, self._places_noted = state.applied[0], False
         self._needs.await_command(state.topics.get(STATE_TOPIC, TopicState()).next_seq - 1)
-        self._set_rules(state.retention)
+        self._set_rules(state.retention, state.applied[0])
         self._deleted = dict(state.deleting)  # This maps a topic to the seq below which its records are being removed.
         self._deleted_stored = self._deleted
 
-    def _set_rules(self, document: bytes | None) -> None:
-        """Set the cluster's retention rules, which override those of `Config`."""
+    def _set_rules(self, document: bytes | None, applied: int) -> None:
+        """Set the cluster's retention rules and settings, as of an entry of the log."""
+        self._document = document, applied
+        settings = decode_settings(document) if applied > self._of_leader.applied else self._of_leader.settings
         rules = decode_rules(document) if document is not None else []
-        self._retention.set_overrides(map(as_retention, rules), decode_settings(document))
+        self._retention.set_overrides(map(as_retention, rules), settings)
 
     def on_start(self) -> None:
         self.wake_at(self._pass_at)
@@ -257,6 +260,8 @@ class BufferWriter(Actor[BufferWriterMessage]):
         if isinstance(message, HandlerPresent | HandlerHolds | ServersAway):
             self._set_holder(message)
         elif type(message) is SettingsKnown:
+            self._of_leader = message
+            self._set_rules(*self._document)
             self._retention.is_known = True
             self._pass_after, self._pass_at = None, self._rest_until
         else:
@@ -457,7 +462,7 @@ class BufferWriter(Actor[BufferWriterMessage]):
         self._deleted.update(message.deleted)
         if message.retention is not None:
             self._rules = message.retention
-            self._set_rules(message.retention)
+            self._set_rules(message.retention, message.applied[0] if message.applied else 0)
             self._pass_after, self._pass_at, self._rest_until = None, 0.0, 0.0
 
     def _remember(self, blocks: Sequence[IdBlock]) -> None:

@@ -17,6 +17,7 @@ from google.protobuf.message import DecodeError, Message
 from opentelemetry.trace import SpanContext
 
 from coterie.actors.buffer.contract import StoredBatch
+from coterie.actors.buffer.messages import SettingsKnown
 from coterie.actors.buffer.reader import Shortfall
 from coterie.actors.errors import CoterieError, Indeterminate, NotLeader, Unreachable
 from coterie.actors.management.access import ON_BEHALF_OF
@@ -37,7 +38,7 @@ from coterie.proto.generated import client_pb2 as client
 from coterie.proto.generated import cluster_pb2 as cluster
 from coterie.proto.generated import node_pb2 as node
 from coterie.proto.status_warnings import StatusWarning
-from coterie.proto.topic_command import StoredSettings, TopicCommand, encode_topics
+from coterie.proto.topic_command import NO_SETTINGS, StoredSettings, TopicCommand, decode_topics, encode_topics
 from coterie.transport.direct_stream import DirectStream
 from coterie.transport.grpc_client import CallResult, ChannelPool, ClientStream, Metadata
 
@@ -188,6 +189,15 @@ class NodeClient:
         """Ask the leader to store settings. Returns True."""
         request = node.ChangeTopicsRequest(settings=encode_topics(TopicCommand(settings=settings)))
         return self._call(address, _NODE + "ChangeTopics", request, timeout, node.ChangeTopicsReply, lambda _: True)
+
+    def stored_settings(self, address: str, timeout: float) -> LightFuture:
+        """Ask the leader for the stored settings. Returns a SettingsKnown."""
+
+        def known(reply: node.ChangeTopicsReply) -> SettingsKnown:
+            return SettingsKnown(decode_topics(reply.settings).settings or NO_SETTINGS, reply.applied)
+
+        request = node.ChangeTopicsRequest(settings=encode_topics(TopicCommand(settings=NO_SETTINGS)))
+        return self._call(address, _NODE + "ChangeTopics", request, timeout, node.ChangeTopicsReply, known, repeatable=True)
 
     def status(self, address: str, timeout: float) -> LightFuture:
         """Ask a node for its status. Returns a ClusterStatus.

@@ -29,7 +29,7 @@ from coterie.proto.errors import WireError
 from coterie.proto.generated import node_pb2 as node
 from coterie.proto.record_batch import is_name
 from coterie.proto.status_warnings import Facts, StatusWarning
-from coterie.proto.topic_command import NO_SETTINGS, StoredSettings, decode_topics
+from coterie.proto.topic_command import NO_SETTINGS, StoredSettings, TopicCommand, decode_topics, encode_topics
 from coterie.transport.grpc_server import Call, CallRefused, Method
 from coterie.transport.quota import Quota
 from coterie.transport.tokens import Role
@@ -118,6 +118,7 @@ class NodePorts:
         positions(node_id, ends): Returns the stored position as `StoredPosition`. If there is none and `ends` is set, returns the ends of the topics.
         shortfall({topic: next record}): Returns how many of those records are removed here, and whether one is unreadable. It reads the disk.
         store_settings(settings): Returns the future of a `StoreSettings`.
+        stored_settings: Returns an index of the log, and the stored settings, which are at least as new.
         warnings(node_id, texts, failed): Replaces that member's warnings.
         call_back(node_id, raft_addr, grpc_addr): Connects to that member, and returns the fields of `CallBackReply`. It blocks.
     """
@@ -127,6 +128,7 @@ class NodePorts:
     )
     session_closed: Callable[[Hashable], object] = lambda session: None
     store_settings: Callable[[StoredSettings], LightFuture] = attrs.field(default=lambda settings: refused(NotLeader()), kw_only=True)
+    stored_settings: Callable[[], tuple[int, StoredSettings]] = attrs.field(default=lambda: (0, NO_SETTINGS), kw_only=True)
     acks: Callable[[str, dict[str, int], bool, int, list[HandlerTrouble] | None], object] = lambda *acks: None
     follow: Callable[[str, dict[str, int]], FollowSource] = refuse
     read_from: Callable[[bool, str], LightFuture] = lambda lease, channel: refused(NotLeader())
@@ -296,6 +298,9 @@ class _Node:
                 settings = decode_topics(request.settings).settings or NO_SETTINGS
             except WireError as error:
                 raise InvalidRequest(str(error)) from None
+            if settings == NO_SETTINGS:
+                applied, stored = self._ports.stored_settings()
+                return node.ChangeTopicsReply(settings=encode_topics(TopicCommand(settings=stored)), applied=applied)
             wait_for(self._ports.store_settings(settings), call, READ_PATIENCE)
             return node.ChangeTopicsReply()
         limits = [getattr(request, name) if request.HasField(name) else None for name in ("records", "bytes", "age")]

@@ -29,7 +29,8 @@ class CatchUp:
 
     Args:
         changed: Called when `done` becomes true.
-        log_applied: Called before that, at least once, when only the handler and the shared state may still be behind.
+        log_applied: Called before that, at least once, when only the handler and the shared state may still be behind. Its argument
+            is false on a node outside the quorum, which has the records but not the log.
     """
 
     def __init__(
@@ -38,7 +39,7 @@ class CatchUp:
         observed: Observed,
         when_done: WhenDone,
         changed: Callable[[], None],
-        log_applied: Callable[[], None] = lambda: None,
+        log_applied: Callable[[bool], None] = lambda has_log: None,
     ) -> None:
         self._log_applied = log_applied
         self._components, self._observed, self._when_done, self._changed = components, observed, when_done, changed
@@ -115,7 +116,7 @@ class CatchUp:
 
     def _applied(self, goal: int, counted: dict[str, LightFuture]) -> None:
         if goal == self._goal and all(asked.error is None for asked in counted.values()):
-            self._log_applied()
+            self._log_applied(bool(self._goal))
             self._awaits_handler = True
             handled = self._components.replication.commands.ask(AwaitCommands(counted[COMMANDS_TOPIC].get()), block=False)
             # Go on even if the handler has stopped applying commands. The status reports that, and waiting would not solve it.
@@ -137,7 +138,7 @@ class CatchUp:
 
     def _finish(self) -> None:
         if not self.done:
-            self._log_applied()
+            self._log_applied(bool(self._goal))
             self.done, self._check_at = True, None
             self._changed()
 

@@ -276,6 +276,7 @@ class Peers:
             reach=state.reach,
             whole=state.whole,
             store_settings=lambda settings: self._running().publisher.ask(StoreSettings(settings), block=False),
+            stored_settings=lambda: (self._running().applied[0], self._running().stored_settings),
             keep_positions=self._kept.keep,
             positions=self._positions,
             shortfall=lambda cursors: shortfall(buffer, cursors),

@@ -101,10 +101,14 @@ class ChangeTopicsRequest(_message.Message):
     def __init__(self, delete: _Optional[_Iterable[str]] = ..., pattern: _Optional[str] = ..., records: _Optional[int] = ..., bytes: _Optional[int] = ..., age: _Optional[float] = ..., settings: _Optional[bytes] = ...) -> None: ...
 
 class ChangeTopicsReply(_message.Message):
-    __slots__ = ("failure",)
+    __slots__ = ("failure", "settings", "applied")
     FAILURE_FIELD_NUMBER: _ClassVar[int]
+    SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    APPLIED_FIELD_NUMBER: _ClassVar[int]
     failure: Failure
-    def __init__(self, failure: _Optional[_Union[Failure, _Mapping]] = ...) -> None: ...
+    settings: bytes
+    applied: int
+    def __init__(self, failure: _Optional[_Union[Failure, _Mapping]] = ..., settings: _Optional[bytes] = ..., applied: _Optional[int] = ...) -> None: ...
 
 class ForwardRequest(_message.Message):
     __slots__ = ("id", "batch", "trace")
