@@ -6,7 +6,7 @@ from contextlib import suppress
 
 import pytest
 
-from coterie import AlreadyApplied, CancelOutcome, ClusterActor, HandlerFailed, IdConflict, InvalidRequest, SignalOutcome
+from coterie import AlreadyApplied, CancelOutcome, ClusterActor, HandlerFailed, IdConflict, InvalidRequest, Publish, SignalOutcome
 from coterie.testing import LocalActors
 
 
@@ -38,6 +38,14 @@ class Account(ClusterActor[int]):
     def hold(self, hours: int) -> None:
         self.node.sleep("hold", hours * 3600)
         self.state += 1
+
+
+class News(ClusterActor[list[int]]):
+    def announce(self, cents: int) -> None:
+        self.node.tell(Publish("prices", cents, message_id="x"))
+
+    def on_receive(self, message: int) -> None:
+        self.state.append(message)
 
 
 class Shop(ClusterActor[int]):
@@ -219,6 +227,19 @@ def test_a_conflicting_tell_of_an_actor_reaches_the_test(world):
     with pytest.raises(IdConflict, match="the actor 'shop' has sent a message"):
         world.shop.ask(Shop.send, 900)
     assert (account.state(), world.shop.state()) == (500, 2)
+
+
+def test_the_id_of_a_publish_counts_as_in_a_cluster():
+    with LocalActors() as actors:
+        actors.register(News, name="news", topics="prices")
+        news = actors.actor_named("news", News)
+        for _ in range(2):
+            news.ask(News.announce, 500)
+        with pytest.raises(IdConflict, match="other data"):
+            news.ask(News.announce, 900)
+        actors.advance("61s")
+        news.ask(News.announce, 700)
+        assert news.state() == [500, 700]
 
 
 def test_an_ask_that_succeeds_in_a_retry_keeps_its_id(world):
