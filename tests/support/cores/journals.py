@@ -79,7 +79,8 @@ class Calls:
         message = self.first(party)
         failure = letter_headers(MAILBOX + party.actor, message.seq, message.entry, message.time, "n1", 1, "failed")
         failure |= {KEY_HEADER: party.key} if party.key else {}
-        self.commit(party, 1, outputs=[Output("publish", "letters", message.data, message.headers | failure | {FOR_HANDLER: party.actor})])
+        headers = (message.headers or {}) | failure | {FOR_HANDLER: party.actor}
+        self.commit(party, 1, outputs=[Output("publish", "letters", message.data, headers)])
         letter = list(self.actors.outbox)[-1].output
         self.carts.do(SentOutbox(self.actors.sent + len(self.actors.outbox), 1, 1))
         return {REQUEUED: "1"} | {name: value for name, value in letter.headers.items() if name == IDENTITY_HEADER}

@@ -10,11 +10,13 @@ from coterie.proto.formats import FORMAT_14, NEWEST_FORMAT
 from coterie.proto.record_batch import CALL_HEADER, HIDDEN_HEADERS, KEY_HEADER
 from coterie.state.commands import Declined, Done
 from coterie.state.durable.commands import BEGIN_FORMAT, ChangeKey, DeleteActor, ExpireRows, RegisterActor, SendMail
-from coterie.state.durable.messages import ChosenId, Mail, Output, ticket_of
+from coterie.state.durable.messages import Ask, ChosenId, Mail, Output, ticket_of
 from coterie.state.durable.receipts import ID_KEEP
 from coterie.state.durable.repairs import ChangeLetters, EraseTraces
 from coterie.state.limit_warnings import crowded_message_ids
 from coterie.state.remembered_ids import ENDS, IDS, MAX_IDS, RememberedIds
+from coterie.state.tables import text_key
+from tests.support.cores.journals import ADA, Calls
 from tests.support.cores.keys import Carts, Replica
 from tests.support.cores.salvaging import History, damage, salvaged, state_in
 from tests.support.cores.upkeep import Leader
@@ -136,6 +138,29 @@ def test_a_conflicting_tell_becomes_a_letter_that_a_requeue_delivers(carts):
     assert letter.headers["dead-letter-reason"].startswith("IdConflict: the actor 'cart' has sent a message, but")
     carts.do(ChangeLetters("cart", "requeue", 100))
     assert carts.waiting("bob") == [b"1", b"2"]
+
+
+@pytest.mark.parametrize("has_begun", [False, True])
+def test_a_dead_letter_keeps_its_id_only_if_it_has_begun_work(has_begun):
+    calls = Calls(Replica())
+    message = mail()._replace(asks=False)
+    calls.carts.do(SendMail("cart", [message]))
+    if has_begun:
+        calls.step(ADA, "charge")
+    calls.give_up(ADA)
+    pass_minutes(calls.carts)
+    calls.carts.do(SendMail("cart", [message]))
+    assert calls.carts.waiting("ada") == ([] if has_begun else [b"1"])
+
+
+def test_an_ask_in_the_outbox_is_refused_if_other_arguments_take_its_id():
+    calls = Calls(Replica())
+    calls.send(ADA)
+    ask = Ask(text_key("credit"), *calls.place(ADA), b"", "cart", mail(key="bob"))
+    calls.commit(ADA, outputs=[Output("publish", "news", b"1")])
+    calls.commit(ADA, asks=(ask,))
+    calls.carts.do(SendMail("cart", [mail(data=b"2", key="bob")]))
+    assert calls.outcome(ADA, "credit").startswith(b"IdConflict")
 
 
 def test_an_id_of_format_14_matches_anything_for_ten_minutes():

@@ -7,8 +7,8 @@ from coterie.state.durable import signals
 from coterie.state.durable.asks import Party
 from coterie.state.durable.commands import ChangeKey, DeleteActor, FireWaits, SendMail
 from coterie.state.durable.full_disks import WaitSearch
-from coterie.state.durable.journal_values import DROPPED, SIGNALLED, EventKind, Notes, Target
-from coterie.state.durable.messages import MAX_SIGNAL, REFUSED, Ask
+from coterie.state.durable.journal_values import DROPPED, SIGNALLED, EventKind, Notes, SignalFit, Target
+from coterie.state.durable.messages import MAX_SIGNAL, REFUSED, Ask, Output
 from coterie.state.durable.node_waits import SEARCH_STEP
 from coterie.state.durable.repairs import CancelMessage, ChangeLetters, ImportedKey, ImportKeys, SignalMessage, SkipMessage
 from coterie.state.durable.schedule import SIGNAL_GRACE
@@ -149,6 +149,18 @@ def test_only_a_value_that_is_reported_as_unfit_can_be_replaced(calls, party):
     assert (calls.signal(party, "amount", b"2"), calls.ending(party, "amount")) == ("conflict", (SIGNALLED, b"1"))
     calls.finish(party)
     assert calls.left_over() == []
+
+
+def test_an_attempt_that_fails_on_a_replaced_value_has_no_pause(calls):
+    calls.send(ADA)
+    calls.wait_for(ADA, "amount")
+    calls.signal(ADA, "amount", b"0.5")
+    calls.judge(ADA, "amount", b"0.5")
+    calls.signal(ADA, "amount", b"1")
+    fit = SignalFit(*calls.place(ADA), text_key("amount"), signals.value_key(Output("reply", "", b"0.5")), is_unfit=True)
+    failure = calls.carts.step("ada", handled=0, ending="retry", failures=2, pause=HOUR, notes=Notes(fits=[fit]))
+    calls.carts.work(calls.carts.holder("ada"), failure, **calls.options)
+    assert calls.carts.head("ada").retry_at == 0
 
 
 @pytest.mark.parametrize("comes_first", [False, True])
