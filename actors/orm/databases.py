@@ -32,6 +32,7 @@ LOG: Final = Log("coterie.functions")
 
 QUERY_THREADS: Final = "query_threads"  # This is a key of `settings.COTERIE`.
 DEFAULT_QUERY_THREADS: Final = 8
+ANSWER_TIME: Final = 1.0  # A coroutine waits this many seconds to learn whether the thread of its queries is in a transaction.
 
 _queued: Final[list[Future[None]]] = []  # This list holds the latest clean-up that was queued in asgiref's own thread.
 forks.reset_after_fork(_queued.clear)
@@ -186,13 +187,36 @@ async def queries_are_in_transaction(asks_request: bool = False) -> bool:
     if "django.db" not in sys.modules or not hasattr(sync, "ThreadSensitiveContext"):
         return False
     if getattr(sync.AsyncToSync.executors, "current", None) is not None:  # A thread waits for this coroutine, and runs its queries.
-        return bool(await sync.sync_to_async(in_atomic_block)())
+        return await _ask_query_thread(sync)
     # Any other thread may be busy, and the caller must not wait for it.
     context = sync.SyncToAsync.thread_sensitive_context.get(None)
     executor = None if context is None else sync.SyncToAsync.context_to_thread_executor.get(context)
     if isinstance(executor, CallExecutor):
         return executor.in_transaction
-    return asks_request and executor is not None and bool(await sync.sync_to_async(in_atomic_block)())
+    is_own_thread = threading.current_thread() in getattr(executor, "_threads", ())  # A plain view has called `asyncio.run`.
+    return asks_request and executor is not None and not is_own_thread and await _ask_query_thread(sync)
+
+
+async def _ask_query_thread(sync: Any) -> bool:
+    """Return whether the thread of a coroutine's queries is inside `atomic`.
+
+    A thread that doesn't answer counts as outside, since it may be blocked until the coroutine ends.
+    """
+    import asyncio  # The import costs nothing here, because the caller has already loaded asyncio.
+
+    answers: list[bool] = []  # The thread fills this list itself, so that a slow event loop can't miss its answer.
+
+    async def ask() -> None:
+        with contextlib.suppress(RuntimeError):  # asgiref raises this if the thread has left the request, or runs the coroutine itself.
+            await sync.sync_to_async(lambda: answers.append(in_atomic_block()))()
+
+    asking = asyncio.ensure_future(ask())
+    try:
+        await asyncio.sleep(0)  # The time counts only once the thread has the question.
+        await asyncio.wait([asking], timeout=ANSWER_TIME)
+    finally:
+        asking.cancel()
+    return any(answers)
 
 
 def query_threads() -> int:

@@ -4,8 +4,10 @@ import subprocess
 import sys
 from pathlib import Path
 
-PROGRAM = """
-import asyncio, contextlib, django, pytest
+import pytest
+
+PROJECT = """
+import asyncio, contextlib, django, pytest, threading
 from asgiref.sync import ThreadSensitiveContext, async_to_sync, sync_to_async
 from django.conf import settings
 from django.db import transaction
@@ -17,7 +19,9 @@ cluster = Cluster.from_env()
 
 @cluster.task
 def charge(order: int) -> None: ...
+"""
 
+ROLLBACKS = """
 with contextlib.suppress(LookupError), transaction.atomic():
     tasks = [async_to_sync(charge.aenqueue)(1), charge.enqueue(2)]
     assert [task.status() for task in tasks] == ["waiting"] * 2
@@ -37,6 +41,39 @@ for task in tasks:
 """
 
 
-def test_a_rollback_drops_the_tasks(tmp_path: Path) -> None:
-    done = subprocess.run([sys.executable, "-c", PROGRAM], cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
+# In each of these requests, the thread that has the connections can't say whether it is in a transaction.
+BUSY_THREADS = """
+background = asyncio.new_event_loop()
+threading.Thread(target=background.run_forever, daemon=True).start()
+
+def in_own_loop():
+    return asyncio.run(charge.aenqueue(1))
+
+def in_another_loop():
+    return asyncio.run_coroutine_threadsafe(charge.aenqueue(2), background).result(20)
+
+async def enqueue_after(answered):
+    await answered.wait()
+    return await charge.aenqueue(3)
+
+async def leave_running(answered):
+    return [asyncio.create_task(enqueue_after(answered))]
+
+async def requests():
+    answered, tasks = asyncio.Event(), []
+    async with ThreadSensitiveContext():
+        for view in map(sync_to_async, (in_another_loop, in_own_loop)):
+            tasks += [await view(), await sync_to_async(async_to_sync(view))()]  # The second call has a synchronous middleware.
+        [later] = await sync_to_async(async_to_sync(leave_running))(answered)
+    answered.set()
+    return [*tasks, await later]
+
+with cluster:
+    assert [task.result(30) for task in asyncio.run(requests())] == [None] * 5
+"""
+
+
+@pytest.mark.parametrize("program", [ROLLBACKS, BUSY_THREADS], ids=["a rollback drops tasks", "a busy thread stops no coroutine"])
+def test_tasks_follow_the_transactions(tmp_path: Path, program: str) -> None:
+    done = subprocess.run([sys.executable, "-c", PROJECT + program], cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
     assert done.returncode == 0, done.stderr
