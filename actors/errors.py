@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from datetime import timedelta
 from typing import Any, Final
 
@@ -307,6 +307,18 @@ class BatchFailed(CoterieError):
     def __init__(self, text: str, stored: Sequence[str] = (), uncertain: Sequence[str] = (), not_stored: Sequence[str] = ()) -> None:
         super().__init__(text)
         self.stored, self.uncertain, self.not_stored = list(stored), list(uncertain), list(not_stored)
+
+
+class BatchConflict(BatchFailed, IdConflict):
+    """All tasks or tells that a batch or a transaction has lost have conflicts of ids.
+
+    It is deliberate like each `IdConflict`. A retry would hide it, since the calls of a later attempt are not compared.
+    """
+
+
+def batch_failure(causes: Iterable[BaseException | None]) -> type[BatchFailed]:
+    """Return the class of the error for sends that have failed with these errors."""
+    return BatchConflict if all(isinstance(cause, IdConflict) for cause in causes) else BatchFailed
 
 
 class RejectRecord(CoterieError):

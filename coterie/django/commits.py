@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from coterie.actors.errors import BatchFailed, CoterieError, IdConflict, Indeterminate, describe
+from coterie.actors.errors import BatchFailed, CoterieError, IdConflict, Indeterminate, batch_failure, describe
 from coterie.actors.host_process.patches import patching
 from coterie.durable.caller import deferred_tells
 from coterie.durable.caller.deferred_tells import HeldTell
@@ -143,10 +143,9 @@ class _Sends:
         text = "; ".join(loss.text for loss in losses[:NAMED])
         if len(losses) > NAMED:
             text += f"; {len(losses) - NAMED} more have failed too"
-        if all(isinstance(loss.error, IdConflict) for loss in losses):
-            return IdConflict(text)
         uncertain = [loss.id for loss in losses if loss.id and loss.is_uncertain]
-        return BatchFailed(text, self._stored, uncertain, [loss.id for loss in losses if loss.id and not loss.is_uncertain])
+        not_stored = [loss.id for loss in losses if loss.id and not loss.is_uncertain]
+        return batch_failure(loss.error for loss in losses)(text, self._stored, uncertain, not_stored)
 
     def _send_tells(self, tells: list[HeldTell]) -> None:
         try:

@@ -15,7 +15,7 @@ from collections.abc import Callable, Generator, Iterable, Sequence
 from contextvars import ContextVar
 from typing import Final, NamedTuple
 
-from coterie.actors.errors import BatchFailed, IdConflict, Indeterminate, InvalidRequest, Overloaded, UnknownTask, describe
+from coterie.actors.errors import IdConflict, Indeterminate, InvalidRequest, Overloaded, UnknownTask, batch_failure, describe
 from coterie.actors.host_process import forks
 from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.orm.databases import in_atomic_block, queries_are_in_transaction
@@ -328,7 +328,7 @@ def _check_stored(tasks: Iterable[Deferred]) -> None:
     stored = [task.id for task in tasks if task.error is None]
     uncertain = [task.id for task in tasks if isinstance(task.error, Indeterminate)]
     lost = [task.id for task in tasks if task.error is not None and not isinstance(task.error, Indeterminate)]
-    raise BatchFailed(
+    raise batch_failure(task.error for task in tasks if task.error is not None)(
         f"{len(stored)} of {len(tasks)} tasks are stored, {len(uncertain)} may be, and {len(lost)} are not. "
         f"The first to fail was number {tasks.index(first) + 1}, {first.name} ({first.id}): {describe(first.error)}. "
         "This error has the ids in `stored`, `uncertain` and `not_stored`",

@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from coterie import AlreadyApplied, IdConflict, TaskFailed, current_run
+from coterie import AlreadyApplied, BatchFailed, IdConflict, TaskFailed, current_run
 from coterie.sdk.calls.signatures import importable_module
 from coterie.state.messages import request
 from coterie.state.tasks.commands import AdvanceTasks
@@ -62,6 +62,24 @@ def test_a_retry_may_change_its_call_but_an_uncaught_conflict_fails_a_task_at_on
     assert note.get_result(name).result(30) == 1
     with pytest.raises(TaskFailed, match=r"failed in attempt 1: .*IdConflict"):
         parent.enqueue(False).result(30)
+
+
+def test_a_conflict_in_a_batch_fails_a_task_at_once(node, name):
+    @node.task(name=f"{name}-charge")
+    def charge(cents: int) -> None: ...
+
+    @node.task(name=name, backoff=0)
+    def bill() -> None:
+        with node.batch():
+            for cents in (500, 900):
+                charge.using(id=name).enqueue(cents)
+
+    with pytest.raises(TaskFailed, match=r"failed in attempt 1: .*IdConflict"):
+        bill.enqueue().result(30)
+    with pytest.raises(IdConflict) as caught:
+        bill()
+    assert isinstance(caught.value, BatchFailed)
+    assert (caught.value.stored, caught.value.not_stored) == ([name], [name])
 
 
 def test_keep_0_frees_the_id_at_the_end_of_the_task(cluster, name):
