@@ -30,6 +30,7 @@ from coterie.state.stores.commands import AddPart, ExpectParts, IncrStored, PutS
 from coterie.state.tasks.commands import (
     MAX_ARGUMENTS,
     MAX_SHORT,
+    AdvanceTasks,
     EndAttempt,
     Enqueue,
     SetTaskPolicy,
@@ -46,8 +47,8 @@ _OF_ACTORS: Final = frozenset(OPS[op] for op in ACTOR_OPS)
 _GATED: Final = TASK_OPS | {op for op, kind in OPS.items() if FORMAT_5 < _NEEDS[kind] < FORMAT_9}  # their version may be above 1
 _NEWEST_VERSIONS: Final = {op: VERSIONS[max(FORMAT_7, _NEEDS[OPS[op]])] for op in _GATED}
 _OF_STORES: Final = {kind: kind._fields.index("source") for kind in (PutStored, IncrStored, ExpectParts, AddPart)}
-_FIELDS_IN_7: Final[dict[type[Any], int]] = {Enqueue: 13, Work: 19, **_OF_STORES}
-_FIELDS_IN_14: Final[dict[type[Any], int]] = {Enqueue: 14, Work: 19, **_OF_STORES}
+_FIELDS_IN_7: Final[dict[type[Any], int]] = {Enqueue: 13, Work: 19, AdvanceTasks: 1, **_OF_STORES}
+_FIELDS_IN_14: Final[dict[type[Any], int]] = {Enqueue: 14, Work: 19, AdvanceTasks: 1, **_OF_STORES}
 _APPENDED: Final = {kind: tuple(kind._field_defaults[name] for name in kind._fields[first:]) for kind, first in FIELDS_IN_5.items()}
 _RESULT: Final[msgspec.msgpack.Decoder[Result]] = msgspec.msgpack.Decoder(Result)
 

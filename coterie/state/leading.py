@@ -10,6 +10,7 @@ from coterie.actors.errors import NotLeader
 from coterie.actors.raft.messages import ReadPoint
 from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
+from coterie.proto.formats import FORMAT_15
 from coterie.state.commands import RETRY, BeginTerm, Expire, ExpireLeases, ExpireMany
 from coterie.state.expiry import KeyTimers
 from coterie.state.leases import LeaderLeases
@@ -49,6 +50,7 @@ class Leading:
         self._expiring: LightFuture | None = None
         self._advancing: LightFuture | None = None
         self._untimed_since: float | None = None  # since when periods of tasks have waited for this leader's time
+        self._leads_since = 0.0  # The wall clock showed this time when the node last began to lead.
         self._owners = 0, 0  # the term and the version of the ownership, as of the latest commands
         self.wake_at = math.inf
 
@@ -59,6 +61,7 @@ class Leading:
         self._keys, self.wake_at = None, -math.inf
         if not topology.leads:
             return
+        self._leads_since = self._ports.wall()
         self._untimed_since = -math.inf  # nobody knows how long they have waited
         if self._leases is None or self._leases.term != topology.term:
             self._leases = LeaderLeases(self._state, topology.term)
@@ -137,7 +140,9 @@ class Leading:
         if now + left > now:
             return now + min(left, CLOCK_CHECK) if left < math.inf else math.inf
         if self._advancing is None or self._advancing.done:
-            self._advancing = self._propose(AdvanceTasks(math.ceil(wall * 1000)), None)
+            self._leads_since = min(self._leads_since, wall)  # The clock may have been set back.
+            since = int(self._leads_since * 1000) if self._state.format >= FORMAT_15 else 0
+            self._advancing = self._propose(AdvanceTasks(math.ceil(wall * 1000), since), None)
             self._untimed_since = None if within == math.inf else now
         return now + RETRY
 

@@ -84,17 +84,27 @@ class RememberedIds:
         first = self._ends.first()
         return first is not None and (first[0] <= now or len(self) > budget)
 
-    def trim(self, now: int, most: int, budget: int = MAX_IDS) -> None:
-        """Remove up to `most` ids: the expired ones, and the oldest beyond the budget."""
-        for _ in range(most):
+    def trim(self, now: int, most: int, budget: int = MAX_IDS, true_end: Callable[[Remembered], int] = lambda row: row.until) -> int:
+        """Remove the expired ids, and the oldest beyond the budget.
+
+        Returns how many ids it has handled, which is at most `most`.
+
+        Args:
+            true_end: Returns a later time for an expired row that must stay until then.
+        """
+        for count in range(most):
             first = self._ends.first()
             if first is None or (now < first[0] and len(self) <= budget):
-                return
+                return count
             end, key = first
             row = self._rows[key]
+            if end <= now < (later := true_end(row)):
+                self.remember(key, row._replace(until=later))
+                continue
             self._rows.remove(key)
             self._ends.remove(time_key(end) + key)
             self._on_forgotten(row)
+        return most
 
     def is_nearly_full(self, budget: int = MAX_IDS) -> bool:
         """Return whether the status should warn."""

@@ -271,7 +271,7 @@ class EarlierStore(TaskBase[EarlierQueue]):
             head.append(("task_format", 6, self.clock, self.pool_rows(), self.any_closed))
         for each in self.queues.values():
             workers = [worker[:16] if self.upgraded else worker[:6] for worker in each.workers.values()]
-            more = (each.hooks, list(each.stamps)) if self.upgraded else ()
+            more = (each.hooks, [stamp.row() for stamp in each.stamps]) if self.upgraded else ()
             head.append(("task_queue", each.name, each.limit, each.retries, each.keep, each.paused, workers, dict(each.totals), *more))
         return snapshot_rows(head, list(self.records.values()))
 

@@ -224,7 +224,7 @@ class TaskBase(abc.ABC, Generic[Q]):
         for each in self.queues.values():
             options = each.limit, each.retries, each.keep, each.paused
             workers = [worker if worker.module else worker[:-1] for worker in each.workers.values()]  # 0.11.0 writes no module.
-            more = each.hooks, list(each.stamps), each.prioritized, each.turn
+            more = each.hooks, [stamp.row() for stamp in each.stamps], each.prioritized, each.turn
             rows.append(("task_queue", each.name, *options, workers, dict(each.totals), *more))
         return rows
 

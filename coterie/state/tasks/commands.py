@@ -211,6 +211,7 @@ class AdvanceTasks(NamedTuple):
     """Let due tasks wait for a slot, and forget old results. From the leader."""
 
     time: int
+    leads_since: int = 0  # The time from the last such command until then counts as downtime. Only format 15 has this field.
 
 
 @declare("change_tasks", since=FORMAT_5, role=Role.OPERATE, effect=Effect.MAINTAINS)

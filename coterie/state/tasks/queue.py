@@ -46,6 +46,11 @@ class Stamp(NamedTuple):
     order: int
     time: int
     opened: int  # the earliest time for which this stamp stands, since close ones are merged
+    running: int = 0  # This is `TaskIds.running` at `time`. It is 0 before format 15.
+
+    def row(self) -> tuple[int, ...]:
+        """Return the values to store. 0.11.0 writes no running time."""
+        return self if self.running else self[:-1]
 
 
 @attrs.define(eq=False)
@@ -115,10 +120,10 @@ class TaskQueue:
             self.limit, self.retries, self.keep = newest.limit, newest.retries, newest.keep
             self.hooks = sorted({hook for worker in living for hook in worker.hooks})
 
-    def stamp(self, order: int, time: int) -> None:
+    def stamp(self, order: int, time: int, running: int = 0) -> None:
         """Record that the results up to `order` had ended at `time`."""
         stamps = self.stamps
         if stamps and time < stamps[-1].opened + self.slack / 2:
-            stamps[-1] = Stamp(order, max(time, stamps[-1].time), stamps[-1].opened)
+            stamps[-1] = Stamp(order, max(time, stamps[-1].time), stamps[-1].opened, running)
         else:
-            stamps.append(Stamp(order, time, time))
+            stamps.append(Stamp(order, time, time, running))

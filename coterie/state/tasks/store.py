@@ -243,7 +243,9 @@ class TaskStore(TaskBase[StoredQueue]):
         return snapshot_rows(head, map(self.records.arguments.omit, self._in_memory()), "tasks_in_memory")
 
     def _head(self) -> list[tuple[Any, ...]]:
-        return [("task_policy", self.policy, self.clock, self.pool_rows(), self.settles_at), ("task_order", self.order), *self.queue_rows()]
+        running = [self.ids.running] if self.ids.running else []  # 0.11.0 writes no running time.
+        policy = "task_policy", self.policy, self.clock, self.pool_rows(), self.settles_at, *running
+        return [policy, ("task_order", self.order), *self.queue_rows()]
 
     def _in_memory(self) -> list[TaskRecord]:
         return sorted([*self.running.values(), *self.spaced.values()])
@@ -255,6 +257,7 @@ class TaskStore(TaskBase[StoredQueue]):
         store.clock = row[1]
         store.load_pools(row[2])
         store.settles_at = row[3]
+        store.ids.running = row[4] if len(row) > 4 else 0
         return store
 
     def load(self, kind: str, row: list[Any]) -> None:

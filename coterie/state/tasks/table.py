@@ -58,7 +58,7 @@ class TaskTable(TaskStore):
         task = TaskRecord(0, task_id, name, arguments, "delayed", time, max(due, time), key, trace=trace)
         task.label, task.headers, task.priority, task.expires, task.timeout, task.queue = command[7:13]
         task.module, task.call, task.id_lifetime = command.module, command.call, command.id_lifetime
-        if command.call and (is_repeat := self.ids.compare(command)) is not None:
+        if command.call and (is_repeat := self.ids.compare(command, self.queues.get(name), self.clock)) is not None:
             if is_repeat and command.standing == CONTINUES:  # An actor doesn't learn the outcome, so it can't log this itself.
                 self.changed(TaskTrouble(task, f"was not enqueued, because its id {RECENTLY_USED}"))
             return NOTHING if is_repeat else Taken()
@@ -156,7 +156,7 @@ class TaskTable(TaskStore):
     def advance(self, command: AdvanceTasks, index: int) -> Result:
         if not command.time:  # a node has asked for the format, which has begun meanwhile
             return NOTHING
-        return Done(index) if times.advance(self, command.time) else NOTHING
+        return Done(index) if times.advance(self, command.time, command.leads_since) else NOTHING
 
     # -- operators --------------------------------------------------------------------------------------------------------------
 

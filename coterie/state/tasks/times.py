@@ -19,7 +19,6 @@ from coterie.state.tables import number_key
 from coterie.state.tasks.base import UNTIMED
 from coterie.state.tasks.commands import MAX_STEP, TaskRecord
 from coterie.state.tasks.endings import end
-from coterie.state.tasks.queue import Stamp
 from coterie.state.tasks.records import StoredQueue
 from coterie.state.tasks.store import TaskStore
 
@@ -49,9 +48,11 @@ def advance_within(store: TaskStore) -> float:
     return min([*waits, CHECK_WITHIN if store.unchecked or store.settles_at == UNTIMED else math.inf])
 
 
-def advance(store: TaskStore, time: int) -> bool:
+def advance(store: TaskStore, time: int, leads_since: int) -> bool:
     """Do up to `MAX_STEP` things that are due. Returns whether there were any."""
     left = _expire(store, time, MAX_STEP)
+    if store.keeps_failed:  # Earlier formats have no running time.
+        store.ids.running += max(0, time - max(store.clock, leads_since))
     _set_clock(store, time)
     _time_head_starts(store, time)
     left = _release_delayed(store, time, left)
@@ -82,9 +83,9 @@ def _set_clock(store: TaskStore, time: int) -> None:
     """Let the new periods count from the leader's time."""
     for queue in store.queues.values():
         if time < store.clock:  # the periods that a wrong clock has begun would last too long
-            queue.stamps = deque(Stamp(each.order, min(each.time, time), min(each.opened, time)) for each in queue.stamps)
+            queue.stamps = deque(each._replace(time=min(each.time, time), opened=min(each.opened, time)) for each in queue.stamps)
         if order := _unstamped(queue):
-            queue.stamp(order, time)
+            queue.stamp(order, time, store.ids.running)
     store.clock = time
     for task in (store.records.stored(each) for each in tuple(store.unchecked)):
         if task.run is None:
@@ -139,7 +140,7 @@ def _forget_results(store: TaskStore, time: int, left: int) -> int:
             oldest = queue.results.first()
             if oldest is not None and oldest.order <= queue.stamps[0].order:
                 store.delete(oldest)
-                store.ids.keep(oldest, time)
+                store.ids.keep(oldest, time, ended=queue.stamps[0].running)
                 left -= 1
             else:
                 queue.stamps.popleft()

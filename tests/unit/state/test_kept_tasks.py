@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import msgspec
 import pytest
 
@@ -11,6 +13,7 @@ from coterie.state import remembered_ids
 from coterie.state.codec import decode, encode
 from coterie.state.commands import NOTHING, Counted, Done, Refused, Taken
 from coterie.state.durable.commands import BEGIN_FORMAT
+from coterie.state.leading import Leading
 from coterie.state.limit_warnings import reached_limits
 from coterie.state.limits import SetLimits
 from coterie.state.tasks.commands import AdvanceTasks, ChangeTasks, EndAttempt, Enqueue, Work
@@ -214,6 +217,58 @@ def test_an_id_lasts_an_hour_after_a_late_end(state):
     assert charge(state, NOW + 31 * HOUR - 1) == NOTHING
     state.do(AdvanceTasks(NOW + 31 * HOUR))
     assert charge(state, NOW + 31 * HOUR).revision
+
+
+@pytest.mark.parametrize("size", [0, 5000], ids=["kept", "evicted"])
+def test_downtime_counts_towards_the_20_hours_but_not_towards_the_hour_after_the_end(state, size):
+    state.work()
+    state.do(AdvanceTasks(NOW))
+    charge(state)
+    succeed(state, size=size)
+    for days in (1, 2, 3):  # The cluster runs for 20 minutes a day.
+        state, start = restored(state), NOW + days * 24 * HOUR
+        for time in (start, start + HOUR // 3 - 1):
+            assert charge(state, time) == NOTHING
+            state.do(AdvanceTasks(time, start))
+            assert state.tasks.look_up("id").is_gone
+            assert state.tasks.advance_at > time
+    assert charge(state, time) == NOTHING
+    state.do(AdvanceTasks(time + 3, start))
+    assert charge(state, time + 3).revision
+
+
+@pytest.mark.parametrize(("form", "since"), [(FORMAT_14, ()), (FORMAT_15, (NOW + 30 * HOUR,))])
+def test_a_leader_says_since_when_it_leads(form, since):
+    state, proposed = started(form), []
+    state.work()
+    charge(state)
+    succeed(state)
+    ports = SimpleNamespace(now=lambda: 0.0, wall=lambda: (NOW + 30 * HOUR) / 1000)
+    leader = Leading(state, ports, lambda command, _: proposed.append(command))
+    leader.set_topology(SimpleNamespace(leads=True, term=1))
+    ports.wall = lambda: (NOW + 31 * HOUR) / 1000
+    leader.check(0.0)
+    [advance] = [each for each in proposed if isinstance(each, AdvanceTasks)]
+    assert msgspec.msgpack.decode(encode(advance)[1])[1:] == [NOW + 31 * HOUR, *since]
+
+
+def test_downtime_counts_towards_an_explicit_keep(state):
+    state.work(keep=HOUR)
+    charge(state, id_lifetime=0)
+    succeed(state)
+    state.do(AdvanceTasks(NOW + HOUR, NOW + HOUR))
+    assert charge(state, NOW + HOUR, id_lifetime=0).revision
+
+
+def test_a_deploy_that_adds_keep_frees_the_ids_that_have_got_20_hours(state):
+    state.work()
+    charge(state)
+    succeed(state)
+    state.do(AdvanceTasks(NOW + HOUR))
+    state.work("deployed", keep=2 * HOUR)
+    assert charge(state, NOW + 2 * HOUR - 1, id_lifetime=0) == charge(state, NOW + 2 * HOUR) == NOTHING
+    assert charge(state, NOW + 2 * HOUR, id_lifetime=0, name="refund") == Taken()
+    assert charge(state, NOW + 2 * HOUR, id_lifetime=0).revision
 
 
 @pytest.mark.parametrize(("keep", "size"), [(0, 0), (HOUR, 0), (HOUR, 5000), (48 * HOUR, 5000)])
