@@ -88,6 +88,12 @@ def test_each_function_in_a_queue_of_django_has_its_own_share(state):
     assert send(state, "b", "django:default:default", label="shop.mail") == Done(state.revision)
 
 
+def test_each_module_has_its_own_share_of_a_default_name(state):
+    fail(state, "remove", 10, module="files")
+    assert "'remove' of files has most" in send(state, "a", "remove", module="files").text
+    assert send(state, "b", "remove", module="accounts") == Done(state.revision)
+
+
 def test_the_status_warns_at_half_of_the_budget(state):
     fail(state, "upload", 4)
     assert "has most" not in warnings(state)
@@ -140,6 +146,18 @@ def test_tasks_without_a_worker_hold_back_no_others_and_the_rest_keep_their_orde
         state.end(task_id)
     state.work("q", 2, module="accounts")
     assert state.running == {"a": "q", "e": "q"}
+
+
+def test_a_task_that_no_worker_of_its_module_can_decode_fails_without_waiting_for_the_others(state):
+    state.do(state.tasks.policy._replace(declines=1))
+    state.work("p", module="files")
+    state.work("q", module="accounts")
+    send(state, "a", module="files")
+    for hours in (1, 2):
+        token = state.tasks.running["a"].run.token
+        state.do(EndAttempt("a", token, "postponed", cause="undecodable", time=NOW))
+        state.do(ChangeTasks("hasten", "a", time=NOW + hours))
+    assert state.state("a") == "failed"
 
 
 def test_format_14_ignores_the_new_fields():
@@ -207,6 +225,14 @@ def test_an_id_lasts_20_hours_from_its_first_use(state):
     assert charge(restored(state), NOW + 20 * HOUR).revision, "the leader need not have removed it"
     state.do(AdvanceTasks(state.tasks.advance_at))
     assert (len(state.tasks.ids.remembered), state.tasks.look_up("id")) == (0, None)
+
+
+def test_a_caller_whose_clock_is_ahead_gets_no_longer_id(state):
+    state.work()
+    charge(state, NOW + 10 * HOUR)
+    succeed(state)
+    state.do(AdvanceTasks(NOW + HOUR))
+    assert charge(state, NOW + 21 * HOUR).revision
 
 
 def test_an_id_lasts_an_hour_after_a_late_end(state):
