@@ -310,7 +310,7 @@ class BatchFailed(CoterieError):
 
 
 class BatchConflict(BatchFailed, IdConflict):
-    """All tasks or tells that a batch or a transaction has lost have conflicts of ids.
+    """A batch or a transaction has failed only for conflicts of ids.
 
     It is deliberate like each `IdConflict`. A retry would hide it, since the calls of a later attempt are not compared.
     """
