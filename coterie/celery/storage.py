@@ -18,7 +18,7 @@ from kombu.exceptions import EncodeError
 from kombu.utils.encoding import bytes_to_str, ensure_bytes
 from kombu.utils.functional import retry_over_time
 
-from coterie.actors.errors import DiskFull
+from coterie.actors.errors import DiskFull, InvalidRequest
 from coterie.actors.runtime import arguments
 from coterie.actors.runtime.durations import LONGEST
 from coterie.celery import continuing, early_acks, outages, worker
@@ -217,7 +217,13 @@ class Storage(KeyValueStoreBackend):
     def put_state(self, unstored: Unstored, state: str) -> None:
         # A second run of the task, for example by a worker that was cut off, must not replace a success.
         def write() -> object:
-            return self.store().put(*unstored, final=state == states.SUCCESS)
+            try:
+                return self.store().put(*unstored, final=state == states.SUCCESS)
+            except InvalidRequest as error:
+                if state != states.SUCCESS or "budget" in self.options:
+                    raise
+                # The stored budget may be below the default, which `encoded` assumes. Celery lets the task fail with this error.
+                raise EncodeError(f"{error}; see {OPTIONS}") from None
 
         if state == states.STARTED and continuing.is_outside_function() and not getattr(self.app.current_task, "acks_late", True):
             early_acks.store_started(write)

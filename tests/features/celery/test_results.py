@@ -319,3 +319,10 @@ def test_the_default_budget_leaves_that_of_the_store(node):
     node.store(name, bytes, budget="30GiB").put("first", b"")
     backend.mark_as_done("id", 7)
     assert [each.budget for each in node.status().stores if each.name == name] == [30 << 30]
+
+
+def test_a_result_beyond_the_stored_budget_fails_its_task(node):
+    backend = create().backend
+    node.store(backend.store().name, bytes, budget="4KiB").put("first", b"")
+    with pytest.raises(EncodeError, match="is 4096; raise the budget"):  # Celery stores a failure only for this error.
+        backend.mark_as_done("id", "x" * 5000)
