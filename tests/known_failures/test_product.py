@@ -379,12 +379,14 @@ def test_a_client_that_retries_a_publish_of_unknown_outcome_publishes_it_once(tm
         old.signal(signal.SIGCONT)
         with pytest.raises(CommandFailed, match="InvalidRequest"):
             client.ask("publish", topic="", data="x", message_id="pay:0")
-        again = client.ask("publish", topic="a", data="other", message_id="pay:0")
+        with pytest.raises(CommandFailed, match="IdConflict") as conflict:
+            client.ask("publish", topic="a", data="other", message_id="pay:0")
+        seq = int(str(conflict.value).partition(" seq ")[2].split()[0])
         cluster.wait_all_alive()
         cluster.wait_settled()
         history = check_same(cluster.nodes)
         assert len(history["a"]) == 50
-        assert history["a"][again["seq"] - 1].head == "pay:0"
+        assert history["a"][seq - 1].head == "pay:0"
         check_outcomes(history, cluster.nodes, ["pay"], ordered=False)
         for node in cluster.nodes:
             check_delivered_once(node)

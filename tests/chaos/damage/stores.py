@@ -28,6 +28,7 @@ from coterie.proto.command import COMMANDS_TOPIC, STATE_TOPIC
 from coterie.proto.raft_codec import encode_configuration
 from coterie.proto.raft_messages import COMMAND, CONFIGURATION, Configuration, LogEntry
 from coterie.proto.raft_messages import Server as Voter
+from coterie.proto.topic_command import Rule, encode_rules
 from coterie.proto.warning_kinds import ROWS_UNPROTECTED
 from coterie.state.table_kinds import KINDS, kind_at
 from tests.chaos.damage import workload
@@ -116,7 +117,7 @@ def _rewrite_buffer(buffer: LmdbBuffer, rng: random.Random) -> None:
                 dedupe_limit=150,
                 id_blocks=[IdBlock(1 << 40, turn, turn, rng.randbytes(ID_BYTES * count)) for count in (2, 100)],
                 roster=rng.randbytes(LARGE),
-                retention=rng.randbytes(50),
+                retention=encode_rules([Rule(rng.randbytes(22).hex(), 1)]),
                 deleting={topics[0]: turn},
                 reached={topics[0]: turn},
                 mark=rng.randbytes(50),

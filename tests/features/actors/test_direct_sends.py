@@ -86,7 +86,7 @@ print(error_of(cluster.actor_named("nobody").ask, 1), error_of(cluster.actor_nam
 def test_each_outcome_reaches_its_caller(tmp_path: Path) -> None:
     assert lines_of(tmp_path, OUTCOMES) == [
         "a b / a b",
-        "InvalidRequest HandlerFailed",
+        "IdConflict HandlerFailed",
         "a b c d AlreadyApplied",
         "InvalidRequest InvalidRequest",
     ]

@@ -10,6 +10,7 @@ import socket
 import threading
 from collections.abc import Iterator
 from typing import Any
+from unittest.mock import ANY
 
 import attrs
 import httpx
@@ -27,6 +28,7 @@ from coterie.actors.errors import (
     UnknownMember,
 )
 from coterie.actors.messages import DeleteTopics, Join, Leave, Publish, Read, Requeue, SetRetention, Status, Write
+from coterie.proto.record_batch import DIGEST_HEADER
 from coterie.state.codec import decode
 from coterie.state.commands import BreakLock
 from coterie.state.messages import StateCommand
@@ -122,7 +124,7 @@ def test_http_requests_become_messages_and_replies_become_documents(world: World
     assert asked.pop() == Publish("t", b"\x00\xff")
     ours = {"topic": "t", "data": b64(b"x"), "messageId": "m", "headers": {"a": "1"}, "acks": "leader"}
     assert world.post("/publish", ours).json() == {"topic": "t", "seq": 1, "index": 1}
-    assert asked.pop() == Publish("t", b"x", "leader", "m", {"a": "1"})
+    assert asked.pop() == Publish("t", b"x", "leader", "m", {"a": "1", DIGEST_HEADER: ANY})
     assert world.post("/publish", {"topic": "t", "acks": "all"}).status_code == 200
     assert asked.pop() == Publish("t", b"", "all")
 
