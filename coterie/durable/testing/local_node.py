@@ -15,7 +15,6 @@ from typing import Any, Final
 
 from coterie.actors.commands.progress import CommandProgress
 from coterie.actors.errors import CoterieError, DeadlineExceeded, IdConflict, InvalidRequest
-from coterie.actors.replication.conflicts import conflict_error
 from coterie.actors.runtime import LightFuture
 from coterie.durable.caller.mailer import over_budget
 from coterie.durable.definition import CallOptions
@@ -24,9 +23,8 @@ from coterie.durable.running.tenure import LOG
 from coterie.durable.testing.local_clock import LocalClock, Origin
 from coterie.durable.testing.repeats import Points
 from coterie.proto import dead_letter
-from coterie.proto.call_digests import conflicts
 from coterie.proto.formats import NEWEST_FORMAT
-from coterie.proto.record_batch import CALL_HEADER, digest_in
+from coterie.proto.record_batch import CALL_HEADER
 from coterie.state import codec, commands
 from coterie.state.durable import commands as actors
 from coterie.state.durable import row_queries
@@ -49,7 +47,6 @@ from coterie.state.tables import pack, time_key
 
 NAME: Final = "local"  # The node and its only process have this name.
 RULES: Final = DeliveryRules(letters="coterie.local/refused")  # Dead letters go to a topic to which no application publishes.
-RECORD_ID_TIME: Final = 60_000  # A cluster promises to remember the id of a record for this many milliseconds.
 UNLIMITED: Final = 1 << 20  # This number is the limit for actors and for the slots of keys. No test should reach it.
 MAX_STALLS: Final = 1000  # A test fails once this many timers in a row have set a timer that was due at once. See `Origin.stalls`.
 DEFAULTS: Final = CallOptions()
@@ -98,9 +95,7 @@ class LocalNode:
         self.tokens: dict[str, int] = {}  # This dict holds the fencing token of each actor's lock, by the actor's name.
         self._options: dict[str, CallOptions] = {}  # This dict holds the options of each class, by the actor's name.
         self._topics: dict[str, str] = {}  # This dict holds the topic pattern of each actor that subscribes to topics.
-        self._seqs: Counter[str] = Counter()  # This counter holds the latest sequence number of each topic.
-        # This maps a topic and a `message_id` to the end of that id, and to the `seq` and the digest of its record.
-        self._record_ids: dict[tuple[str, str], tuple[float, int, bytes]] = {}
+        self.seqs: Counter[str] = Counter()  # This counter holds the latest sequence number of each topic.
         self.records: dict[str, deque[Message]] = {}  # Each actor has yet to handle these records of its topics.
         # This counter holds the number of each class's latest grant. A grant allows a process to run one key.
         self._granted: Counter[str] = Counter()
@@ -243,18 +238,10 @@ class LocalNode:
 
     def publish(self, record: Output, order: int = 0) -> None:
         topic = record.target
-        if record.message_id is not None:
-            digest = digest_in(record.headers)
-            until, seq, first = self._record_ids.get((topic, record.message_id), (-math.inf, 0, b""))
-            if self.clock.now <= until:
-                if conflicts(first, digest):
-                    self.errors.append(conflict_error(topic, seq))
-                return
-            self._record_ids[topic, record.message_id] = self.clock.now + RECORD_ID_TIME, self._seqs[topic] + 1, digest
-        self._seqs[topic] += 1
+        self.seqs[topic] += 1
         for name in self.subscribers(topic):
             self.records[name].append(
-                Message(self.entry, order, topic, self._seqs[topic], self.clock.now / 1000, record.data, record.headers)
+                Message(self.entry, order, topic, self.seqs[topic], self.clock.now / 1000, record.data, record.headers)
             )
 
     def fetch(self, name: str) -> bytes:

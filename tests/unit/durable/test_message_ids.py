@@ -237,9 +237,7 @@ def test_the_id_of_a_publish_counts_as_in_a_cluster():
             news.ask(News.announce, 500)
         with pytest.raises(IdConflict, match="other data"):
             news.ask(News.announce, 900)
-        actors.advance("61s")
-        news.ask(News.announce, 700)
-        assert news.state() == [500, 700]
+        assert news.state() == [500]
 
 
 def test_an_ask_that_succeeds_in_a_retry_keeps_its_id(world):
