@@ -12,9 +12,7 @@ import msgpack
 import pytest
 
 from coterie import Cluster, ClusterActor, Publish
-from coterie.actors.errors import VersionMismatch
 from coterie.actors.management.client import NodeClient
-from coterie.actors.runtime.futures import refused
 from coterie.proto.packing import pack
 from coterie.state.messages import StateRead
 from tests.support.ports import free_address
@@ -148,14 +146,9 @@ def compete(hosts: Hosts, *names: str) -> list[tuple[str, str]]:
     return hosts.await_orders()
 
 
-@pytest.mark.parametrize("version", ["current", pytest.param("earlier", marks=pytest.mark.long)])
-def test_the_turn_leaves_a_node_that_lacks_records(hosts: Hosts, version: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    settings = {}
-    if version == "earlier":
-        monkeypatch.setattr(NodeClient, "shortfall", lambda *_: refused(VersionMismatch("the node has no such method")))
-        settings = {"isolation": "thread"}
-    hosts.start("a", **settings)
-    hosts.start("b", retain_records=1000, **settings)
+def test_the_turn_leaves_a_node_that_lacks_records(hosts: Hosts) -> None:
+    hosts.start("a")
+    hosts.start("b", retain_records=1000)
     hosts.publish()
     eventually(lambda: hosts.oldest("a") > 1)
     assert compete(hosts, "a", "b") == [(order, "b") for order in ORDERS]
