@@ -40,13 +40,22 @@ def forget(
     delivery: Callable[[ForgetHandler], LightFuture],
     timeout: float | None,
 ) -> Procedure[Document]:
-    """Forget the cluster's position with a name, and that of this node."""
+    """Forget the cluster's position with a name, and that of this node.
+
+    A function that has changed its `each` has left one of them behind, so a process protects only the one that it has.
+    """
+    in_use: InvalidRequest | None = None
+    on_node = in_cluster = False
+    try:
+        on_node = yield delivery(ForgetHandler(name))
+    except InvalidRequest as error:
+        in_use = error
     if name and msgpack.unpackb((yield state(StateRead("lock", pack([PREFIX + name]), timeout)))):
-        raise InvalidRequest(f"a process has {name!r:.80}; stop the processes that have it, and then forget its position")
-    on_node: bool = yield delivery(ForgetHandler(name))
-    in_cluster = bool(name) and revision_of((yield state(request(Delete(PREFIX + name, HOLDS), timeout)))) > 0
+        in_use = InvalidRequest(f"a process has {name!r:.80}; stop the processes that have it, and then forget its position")
+    elif name:
+        in_cluster = revision_of((yield state(request(Delete(PREFIX + name, HOLDS), timeout)))) > 0
     if not (on_node or in_cluster):
-        raise InvalidRequest(
+        raise in_use or InvalidRequest(
             f"no position {name!r:.80} holds records in the cluster or on this node; "
             "take the name from `coterie status`, and ask the node that its warning names"
         )

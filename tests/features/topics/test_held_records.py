@@ -270,3 +270,15 @@ def test_a_server_that_was_away_gets_all_records(tmp_path: Path) -> None:
         eventually(lambda: 499 in got)
         assert got == list(range(500))
         eventually(lambda: kept(cluster["n1"], "orders") == (496, 500))
+
+
+def test_a_position_can_be_forgotten_while_its_function_runs_with_another_each(start: Start) -> None:
+    run_once(start(), "orders")
+    with start() as cluster:
+        cluster.on("orders", each="node", name="billing")(lambda data: None)
+        last = fill(cluster)
+        forget(cluster, "billing")
+        eventually(lambda: not cluster.status().warnings)
+        assert cluster.publish("orders", DATA).seq == last + 1
+        with pytest.raises(InvalidRequest, match="a process on 'n1' has 'billing'"):
+            forget(cluster, "billing")
