@@ -25,7 +25,17 @@ from pykka._envelope import Envelope
 from pykka.messages import ProxyGetAttr
 
 from coterie.actors import sender
-from coterie.actors.errors import AccessDenied, CoterieError, IdConflict, Indeterminate, InvalidRequest, PayloadTooLarge, VersionMismatch
+from coterie.actors.errors import (
+    RESERVE_SPENT,
+    AccessDenied,
+    CoterieError,
+    DiskFull,
+    IdConflict,
+    Indeterminate,
+    InvalidRequest,
+    PayloadTooLarge,
+    VersionMismatch,
+)
 from coterie.actors.host_process import forks
 from coterie.actors.host_process.contexts import restore
 from coterie.actors.messages import Publish, PublishMany, Request
@@ -65,6 +75,14 @@ class Outcome(enum.Enum):
 Report = Callable[[object, BaseException], None]
 
 
+def may_use_reserve(error: BaseException) -> bool:
+    """Return whether stored work may repeat a refused publish with `uses_reserve`.
+
+    Otherwise a function that publishes could never drain the records that have filled the disk.
+    """
+    return isinstance(error, DiskFull) and error.reason != RESERVE_SPENT
+
+
 @attrs.define(eq=False)
 class _Pending:
     node: Node
@@ -92,6 +110,7 @@ class TellCollector:
         self._failed: list[_Pending] = []  # These publishes are older than all in `_sent`. They are retried once `_sent` is empty.
         self._unsent: deque[_Pending] = deque()  # These publishes are newer than all others.
         self._in_doubt = False  # This is true if the log may have one of the publishes in `_failed`.
+        self._may_use_reserve = False  # The latest failure decides this for the next retry.
         self._retry_at = 0.0
 
     @property
@@ -164,11 +183,14 @@ class TellCollector:
             if isinstance(error, CoterieError | pykka.ActorDeadError) and not isinstance(error, _PERMANENT):
                 self._failed.append(pending)
                 self._in_doubt |= isinstance(error, Indeterminate)
+                self._may_use_reserve = may_use_reserve(error)
             elif error is not None:
                 pending.report(pending.message, error)
         if self._failed and not self._sent:
             self._unsent.extendleft(reversed(self._failed))
             self._failed.clear()
+            for pending in self._unsent:  # All get the same value, so that none overtakes another.
+                pending.message.uses_reserve = self._may_use_reserve
             self._retry_at = time.monotonic() + RETRY_PAUSE
             if self._in_doubt:
                 self._in_doubt = False

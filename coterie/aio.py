@@ -13,6 +13,7 @@ from uuid import UUID
 
 from coterie.actors.config import Config
 from coterie.actors.config.keywords import ConfigKeywords
+from coterie.actors.errors import DiskFull
 from coterie.actors.event_bus import EventStream
 from coterie.actors.messages import (
     Acks,
@@ -45,6 +46,7 @@ from coterie.actors.messages import (
     Write,
 )
 from coterie.actors.messages.requests import RegisterOptions
+from coterie.actors.pending_publishes import may_use_reserve
 from coterie.actors.runtime import LightFuture, gather, run_in_thread
 from coterie.actors.runtime.durations import Duration
 from coterie.broadcasts import AsyncListener, Broadcasts
@@ -192,6 +194,16 @@ class AsyncCluster(AsyncNaming, ClusterBase):
     async def _ask(self, message: Request[R]) -> R:
         return await resolved(self.ref.ask(message, block=False))
 
+    async def _publish(self, message: Request[R]) -> R:
+        assert isinstance(message, Publish | PublishMany)
+        try:
+            return await self._ask(message)
+        except DiskFull as error:
+            if not (message.accepted and may_use_reserve(error)):
+                raise
+        message.uses_reserve = True
+        return await self._ask(message)
+
     async def _registered(self) -> None:
         """Wait until all functions are registered, so they receive the next publish."""
         with contextlib.suppress(TimeoutError):
@@ -232,7 +244,7 @@ class AsyncCluster(AsyncNaming, ClusterBase):
         await numbers_of_record(topic, data).acheck(lambda: self.ref, timeout)
         if message_id is not None:
             headers = with_digest(headers, data, content)
-        return await self._ask(Publish(topic, content, acks, message_id, headers, timeout, class_name))
+        return await self._publish(Publish(topic, content, acks, message_id, headers, timeout, class_name))
 
     async def broadcast(self, name: str, message: Any, *, timeout: Duration | None = None) -> None:
         """Send a message to all processes that listen to `name` now.
@@ -275,7 +287,7 @@ class AsyncCluster(AsyncNaming, ClusterBase):
         given = PublishMany(topic, data, acks, timeout)
         message = encode_many(given, self._functions)
         await numbers_of_records(topic, given.data).acheck(lambda: self.ref, timeout)
-        return await self._ask(message)
+        return await self._publish(message)
 
     async def write(self, op: str, data: bytes = b"", *, timeout: Duration | None = None) -> bytes:
         """Run `handle_write(op, data)` on the leader.

@@ -95,7 +95,7 @@ def decode_forward(data: bytes) -> Forward:
     if len(data) <= _HEAD.size:
         raise WireError(f"forward: {len(data)} bytes are too few for a batch")
     form, flags, epoch, wait = _HEAD.unpack_from(data)
-    if form not in (FORMAT, SHARED, NEWER) or flags & ~(_EARLY | (_TOLD if form == FORMAT else _FORCED)):
+    if form not in (FORMAT, SHARED, NEWER) or flags & ~(_EARLY | _FORCED | (_TOLD if form == FORMAT else 0)):
         raise WireError(
             f"forward: format {form}, flags {flags}; this version supports only the formats {FORMAT}, {SHARED} and {NEWER}, and their flags"
         )

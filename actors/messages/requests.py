@@ -81,6 +81,7 @@ class Publish(Request["Published"]):
         class_name: The class of the value that `data` encodes, which coterie sets.
         told: The id of a handler's `tell`, which coterie sets.
         accepted: Whether a `tell` or stored work sends it, which coterie sets. A full position doesn't refuse it then.
+        uses_reserve: Whether it may use `disk_reserve`, which coterie sets when it repeats a publish of stored work.
 
     Raises:
         NoQuorum, Overloaded: The record was not published.
@@ -98,6 +99,7 @@ class Publish(Request["Published"]):
     class_name: str = attrs.field(default="", eq=False, repr=False)
     told: str = attrs.field(default="", eq=False, repr=False)
     accepted: bool = attrs.field(default=False, kw_only=True, eq=False, repr=False)
+    uses_reserve: bool = attrs.field(default=False, kw_only=True, eq=False, repr=False)
 
     def __init__(
         self,
@@ -111,6 +113,7 @@ class Publish(Request["Published"]):
         told: str = "",
         *,
         accepted: bool = False,
+        uses_reserve: bool = False,
     ) -> None:
         # Converters of attrs would cost five calls for each record.
         self.topic = topic if topic.__class__ is str else plain(topic)
@@ -118,6 +121,7 @@ class Publish(Request["Published"]):
         self.class_name = class_name
         self.told = told
         self.accepted = accepted
+        self.uses_reserve = uses_reserve
         self.acks = acks if acks.__class__ is str else plain(acks)
         self.message_id = None if message_id is None else as_id(message_id)
         self.headers = None if headers is None else as_headers(headers)
@@ -183,7 +187,7 @@ class PublishMany(Request["PublishedMany"]):
     Attributes:
         data: 1 to 65,536 records of up to `Config.max_payload` bytes each. All records together may have 1 MiB, or `max_payload` bytes
             if that is more. Each is a value as for `Publish`.
-        topic, acks, timeout, told, accepted: See `Publish`.
+        topic, acks, timeout, told, accepted, uses_reserve: See `Publish`.
         class_names: The class of each record, or one for all, which coterie sets.
         trace: Trace headers, which the node sets.
 
@@ -200,6 +204,7 @@ class PublishMany(Request["PublishedMany"]):
     class_names: Sequence[str] = attrs.field(default=(), kw_only=True, eq=False, repr=False)
     told: str = attrs.field(default="", kw_only=True, eq=False, repr=False)
     accepted: bool = attrs.field(default=False, kw_only=True, eq=False, repr=False)
+    uses_reserve: bool = attrs.field(default=False, kw_only=True, eq=False, repr=False)
 
 
 @attrs.define(frozen=True)

@@ -152,6 +152,7 @@ class Chunk:
         head.queued_at, head.sent_at = self.queued_at, self.sent_at
         head.refused, head.maybe_logged = self.refused, self.maybe_logged
         head.told = self.told
+        head.forced = self.forced
         head.size = sum(map(record_size, head.records))
         self.size -= head.size
         self.order = self.order[0], self.order[1] + count

@@ -143,6 +143,8 @@ class Forwarding:
         self._out_bytes = 0
         self._sent: dict[int, _Sent] = {}
         self._topics: dict[str, _Topic] = {}
+        # This is true once all members read format 15. An earlier leader rejects records that ask for the disk's reserve.
+        self.may_force_records = False
 
     @property
     def busy(self) -> bool:
@@ -310,7 +312,7 @@ class Forwarding:
             topic.epoch,
             wait,
             name == STATE_TOPIC,
-            chunks[0].forced,
+            chunks[0].forced and (name == STATE_TOPIC or self.may_force_records),
             told,
         )
         self._next_id += 1

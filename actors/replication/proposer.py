@@ -197,7 +197,8 @@ class Proposer:
             room = MAX_RECORDS if backlog is state else min(self._window.room(topic, in_flight), MAX_RECORDS)
             if backlog.has_told and self._stands_still(backlog, proposal.began):
                 room = min(max(room, backlog.records_through_told()), MAX_RECORDS)
-            if room == 0:
+            # The first chunk decides whether an entry may use the disk's reserve, so a forced one waits for the next entry.
+            if room == 0 or (proposal.chunks and backlog.chunks[0].forced):
                 continue
             chunks, size = self._queue.take(backlog, room, room if backlog is state else self._limits.window, budget)
             if not chunks:

@@ -182,8 +182,10 @@ class PublishQueue:
                 raise self._full()
             self._check_room(topic, 1, size, told)
         chunk = backlog.filling if backlog is not None else None
-        if chunk is None or chunk.acks != acks or chunk.timeout != message.timeout or chunk.told is not told:
+        forced = message.uses_reserve is True
+        if chunk is None or chunk.acks != acks or chunk.timeout != message.timeout or chunk.told is not told or chunk.forced is not forced:
             chunk = self._begin(topic, message.timeout, acks, told)
+            chunk.forced = forced
         chunk.records.append(record)
         chunk.replies.append(reply)
         chunk.size += size
@@ -258,6 +260,7 @@ class PublishQueue:
             check_headers(message.trace, MAX_HEADERS)
             records = [_with_headers(records[0], visible(message.trace) or {}), *records[1:]]
         chunk.replies = [reply]
+        chunk.forced = message.uses_reserve is True
         self._append(chunk, records, size)
 
     def add_forwarded(

@@ -354,6 +354,7 @@ class Publisher(Actor[PublisherMessage]):
         self._snapshots.foreign, self._administration.topology = topology.foreign, topology
         self._proposer.alone = len(topology.servers) == 1
         self._proposer.all_read_digests = not topology.lacking(FORMAT_15) and topology.unknown_servers <= {self.node}
+        self._forwarding.may_force_records = self._proposer.all_read_digests
         self._forwarding.outdated |= topology.in_quorum != before.in_quorum
         self._subscribers.set_topology(topology)
         self._window.keep(self._subscribers.refs)

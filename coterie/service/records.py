@@ -47,7 +47,8 @@ def encode_publish(message: Publish, functions: Functions) -> Publish:
     data, name = encode_value(message.data, message.topic, functions)
     headers = message.headers if message.message_id is None else with_digest(message.headers, message.data, data)
     name = name or message.class_name
-    return Publish(message.topic, data, message.acks, message.message_id, headers, message.timeout, name, accepted=message.accepted)
+    fields = message.topic, data, message.acks, message.message_id, headers, message.timeout, name
+    return Publish(*fields, accepted=message.accepted, uses_reserve=message.uses_reserve)
 
 
 def encode_many(message: PublishMany, functions: Functions) -> PublishMany:

@@ -20,7 +20,7 @@ from pykka.messages import _ActorStop
 import coterie
 from coterie.actors import pending_publishes as told
 from coterie.actors.config import Config
-from coterie.actors.errors import CoterieError, DeadlineExceeded, InvalidRequest, describe
+from coterie.actors.errors import CoterieError, DeadlineExceeded, DiskFull, InvalidRequest, describe
 from coterie.actors.host_process import forks, green
 from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.messages import Publish, PublishMany, RegisterHandler, Request, Subscribe
@@ -244,6 +244,8 @@ class SupervisorRef(Naming, pykka.ActorRef[S]):
             self._keep_order(message, timeout)
         if message.__class__ in (Publish, PublishMany) and _runs_accepted_work():
             message.accepted = True
+            if block:
+                return self._publish_accepted(message, timeout)
         if message.__class__ is Publish and message.data.__class__ is bytes and message.message_id is None:
             return self.link.ask(message, block=block, timeout=timeout)
         if not _is_for_node(message):
@@ -262,6 +264,16 @@ class SupervisorRef(Naming, pykka.ActorRef[S]):
             return answer.get(timeout=timeout) if block else answer
         except pykka.Timeout:
             raise DeadlineExceeded("RegisterHandler: no answer in time; the request may still take effect") from None
+
+    def _publish_accepted(self, message: Publish | PublishMany, timeout: float | None) -> object:
+        """Publish for stored work, which may use half of the disks' reserve."""
+        message = self._prepare(message)
+        try:
+            return self.link.ask(message, timeout=timeout)
+        except DiskFull as error:
+            if not told.may_use_reserve(error):
+                raise
+        return self.link.ask(attrs.evolve(message, uses_reserve=True), timeout=timeout)
 
     def tell(self, message: Any) -> None:
         """Send a message, and ignore its reply. The log and the status show a failure.

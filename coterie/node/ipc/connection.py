@@ -194,6 +194,7 @@ class Connection:
             or message.headers is not None
             or message.timeout is not None
             or message.class_name.__class__ is not str
+            or message.uses_reserve
         ):
             return False
         with self._lock:
@@ -493,7 +494,7 @@ def _request(number: int, message: Any, is_local: bool) -> list[Any]:
         c: StateCommand = message
         fields = c.op, c.data, c.session, c.number, c.timeout, c.moves, c.continues, c.frees, c.awaits
         return [_COMMAND, number, c.__class__.__name__, c.again, c.after, *fields]
-    if message.__class__ is Publish:
+    if message.__class__ is Publish and not message.uses_reserve:
         m = message
         return [_PUBLISH, number, m.topic, m.data, m.acks, m.message_id, m.headers, m.timeout, m.class_name, m.told]
     if message.__class__ is CallHandler and message.message.__class__ is Deliver and not (message.message.later or message.message.token):

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import json
+import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
-from coterie import Cluster, ClusterActor, HandlerActor, InvalidRequest, Overloaded, Publish, PublishMany, Record, ReplicationGap
+from coterie import Cluster, ClusterActor, DiskFull, HandlerActor, InvalidRequest, Overloaded, Publish, PublishMany, Record, ReplicationGap
 from coterie.actors.buffer import writer
-from coterie.actors.disk.disk_watch import Reserve
+from coterie.actors.disk.disk_watch import Reserve, Room
 from coterie.actors.messages.requests import Operate
+from coterie.actors.sender import Attempt
+from coterie.proto.raft_messages import LOW
 from coterie.state.positions import move_request
 from coterie.testing import LocalCluster
 from tests.support.processes.commands import clusterctl
@@ -282,3 +286,45 @@ def test_a_position_can_be_forgotten_while_its_function_runs_with_another_each(s
         assert cluster.publish("orders", DATA).seq == last + 1
         with pytest.raises(InvalidRequest, match="a process on 'n1' has 'billing'"):
             forget(cluster, "billing")
+
+
+@pytest.mark.parametrize("way", ["publish", "publish_many", "tell"])
+def test_a_function_that_publishes_drains_its_records_on_a_full_disk(start: Start, way: str) -> None:
+    is_full = threading.Event()
+    run_once(start(), "orders")
+    with start() as cluster:
+
+        def bill(data: bytes) -> None:
+            assert is_full.wait(60)
+            if way == "tell":
+                cluster.ref.tell(Publish("invoices", data))
+            else:
+                getattr(cluster, way)("invoices", data if way == "publish" else [data])
+
+        cluster.on("orders", each="cluster", name="billing")(bill)
+        for _ in range(3):
+            cluster.publish("orders", DATA)
+        with mock.patch.object(Reserve, "_measure", return_value=Room(10 << 20, 16 << 20, LOW, 8 << 20)):
+            eventually(lambda: warned(cluster, "publishes and commands are refused"))
+            is_full.set()
+            eventually(lambda: kept(cluster, "orders") == (3, 3) and kept(cluster, "invoices")[1] == 3)
+            with pytest.raises(DiskFull):
+                cluster.publish("invoices", DATA)
+
+
+@pytest.mark.long
+def test_accepted_work_publishes_on_full_disks_from_each_node(tmp_path: Path) -> None:
+    with (
+        LocalCluster(3, directory=tmp_path) as cluster,
+        mock.patch.object(Reserve, "_measure", return_value=Room(10 << 20, 16 << 20, LOW, 8 << 20)),
+    ):
+        eventually(lambda: warned(cluster["n1"], "publishes and commands are refused"))
+        with Attempt(lambda: "task 1"):
+            assert [cluster[name].publish("invoices", DATA).seq for name in ("n1", "n2", "n3")] == [1, 2, 3]
+
+
+def test_the_publishes_of_accepted_work_use_only_half_of_the_reserve(start: Start) -> None:
+    with start() as cluster, mock.patch.object(Reserve, "_measure", return_value=Room(7 << 20, 16 << 20, LOW, 2 << 20)):
+        eventually(lambda: warned(cluster, "publishes and commands are refused"))
+        with Attempt(lambda: "task 1"), pytest.raises(DiskFull):
+            cluster.publish("invoices", DATA)
