@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Literal, Self, TypeVar, Unpack, overload
+from typing import Any, Literal, Self, TypeVar, Unpack, cast, overload
 from uuid import UUID
 
 from coterie.actors.config import Config
@@ -195,14 +195,13 @@ class AsyncCluster(AsyncNaming, ClusterBase):
         return await resolved(self.ref.ask(message, block=False))
 
     async def _publish(self, message: Request[R]) -> R:
-        assert isinstance(message, Publish | PublishMany)
         try:
             return await self._ask(message)
         except DiskFull as error:
-            if not (message.accepted and may_use_reserve(error)):
+            if not (isinstance(message, Publish | PublishMany) and message.accepted and may_use_reserve(error)):
                 raise
-        message.uses_reserve = True
-        return await self._ask(message)
+            message.uses_reserve = True
+        return await self._ask(cast("Request[R]", message))
 
     async def _registered(self) -> None:
         """Wait until all functions are registered, so they receive the next publish."""
