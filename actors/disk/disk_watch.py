@@ -31,7 +31,8 @@ _MEANS: Final = {
 }
 MAKE_ROOM: Final = (
     "free space on that file system, enlarge it, drain or purge the backlog, delete keys of stores, "
-    "delete rows with `coterie actors trim`, delete topics or lower the retention; the node continues by itself"
+    "start or forget the positions that hold records, delete rows with `coterie actors trim`, "
+    "delete topics or lower the retention; the node continues by itself"
 )
 STORES_NOTHING: Final = "this node stores no new entries, because its disk is full; it continues by itself when there is space again"
 SHARE: Final = 8  # The reserve is at most 1/8 of the file system. A follower stops storing when only 1/8 of the reserve is free.
