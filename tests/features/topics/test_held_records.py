@@ -328,3 +328,40 @@ def test_the_publishes_of_accepted_work_use_only_half_of_the_reserve(start: Star
         eventually(lambda: warned(cluster, "publishes and commands are refused"))
         with Attempt(lambda: "task 1"), pytest.raises(DiskFull):
             cluster.publish("invoices", DATA)
+
+
+def test_records_beyond_the_limit_of_all_topics_count_towards_the_budget(start: Start) -> None:
+    run_once(start(), "orders")
+    with start(retain_records=1000, retain_total_bytes=5000) as cluster:
+        fill(cluster)
+
+
+def test_a_function_that_moves_to_the_cluster_leaves_no_position_on_its_node(start: Start) -> None:
+    run_once(start(), "orders", each="node")
+    with start() as cluster:
+        cluster.on("orders", each="cluster", name="billing")(lambda data: None)
+        with pytest.raises(InvalidRequest, match="a process has 'billing'"):
+            forget(cluster, "billing")
+
+
+def test_a_full_position_tells_asks_from_tells_that_travel_together(abandoned: Cluster) -> None:
+    last = fill(abandoned)
+    answers = []
+    for _ in range(500):
+        abandoned.ref.tell(Publish("orders", b"told"))
+        answers.append(abandoned.ref.ask(Publish("orders", b"asked"), block=False))
+    for answer in answers:
+        with pytest.raises(Overloaded):
+            answer.get()
+    eventually(lambda: kept(abandoned, "orders") == (1, last + 500))
+
+
+def test_a_position_of_a_node_holds_nothing_on_a_full_disk(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    run_once(start(), "orders", each="node")
+    with start() as cluster:
+        for _ in range(5):
+            cluster.publish("orders", DATA)
+        await_trimming(cluster)
+        assert kept(cluster, "orders") == (1, 5)
+        monkeypatch.setattr(Reserve, "lacks_room", lambda self, name: True)
+        eventually(lambda: kept(cluster, "orders") == (5, 5))
