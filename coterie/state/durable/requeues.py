@@ -10,7 +10,7 @@ import re
 from collections import Counter
 from fnmatch import fnmatchcase
 
-from coterie.proto.dead_letter import ANSWERED, FOR_HANDLER, LETTER_ID, LETTER_TICKET, LETTER_TIMER, PARTIAL, PREFIX
+from coterie.proto.dead_letter import ANSWERED, FIRST_SEQ, FOR_HANDLER, LETTER_ID, LETTER_TICKET, LETTER_TIMER, PARTIAL, PREFIX
 from coterie.proto.formats import FORMAT_14, FORMAT_15
 from coterie.proto.record_batch import IDENTITY_HEADER, TIMER_HEADER
 from coterie.state.commands import Declined, Done, Refused, Result, Stepped
@@ -171,6 +171,8 @@ def _requeue(table: ActorTable, letter: Letter, afresh: bool, limits: SendMail |
     identity = letter.identity
     has_begun = identity is not None and identity.is_kept
     headers = letter.requeued_headers(with_sender=table.format >= FORMAT_14)
+    if table.function_letters.has(letter):  # The record may have run before a deploy made it unfit.
+        headers[FIRST_SEQ] = letter.headers.get(FIRST_SEQ) or letter.headers.get(PREFIX + "seq", "")
     if (tick := Tick.of({TIMER_HEADER: letter.headers.get(LETTER_TIMER, "")})) is not None and letter.actor in table:
         if (current := table.timers[letter.actor].renewed(letter.key, tick)) is not None:
             # The requeued tick keeps the header that names its timer. An earlier message in the mailbox may still replace the timer, and

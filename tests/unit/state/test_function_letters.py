@@ -2,7 +2,7 @@
 
 import pytest
 
-from coterie.proto.dead_letter import FOR_HANDLER, REQUEUED
+from coterie.proto.dead_letter import FIRST_SEQ, FOR_HANDLER, REQUEUED
 from coterie.proto.packing import pack
 from coterie.state.durable import function_letters, letter_queries
 from coterie.state.durable.commands import DismissLetters
@@ -52,8 +52,16 @@ def test_a_letter_is_open_until_its_only_requeue(node):
 
     assert [requeue(node, letter) for _ in range(2)] == [{"requeued": 1}, {"repeated": 1}]
     node.do(letter)
-    assert published(node) == [("orders", letter.data, {FOR_HANDLER: "book", REQUEUED: "7"})]
+    assert published(node) == [("orders", letter.data, {FOR_HANDLER: "book", REQUEUED: "7", FIRST_SEQ: "7"})]
     assert (listed(node), fate(node, letter), warnings(node)) == ([], Fate.REQUEUED, [])
+
+
+def test_a_requeued_record_names_its_first_seq_so_that_it_may_repeat_its_ids(node):
+    again = function_letter(2, seq=9)
+    node.do(function_letter(1, seq=5))
+    node.do(again._replace(headers=again.headers | {FIRST_SEQ: "3"}))
+    node.do(ChangeLetters("book", "requeue", ALL))
+    assert [headers.get(FIRST_SEQ) for _, _, headers in published(node)] == ["5", "3"]
 
 
 def test_a_letter_that_was_requeued_first_is_never_opened(node):
