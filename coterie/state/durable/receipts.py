@@ -42,7 +42,7 @@ class IdUse(NamedTuple):
     until: int  # The id lasts until this Unix time in milliseconds. With 0, its message has had no effect, so it goes with its ticket.
     free_at: int | None = None  # If the class has `keep`, the id is free from this value of `Counters.clock` on, whatever `until` says.
     end: int = 0  # The ticket's time in `EXPIRING`, once it is settled.
-    has_failed: bool = False  # This is true if its reply is an error.
+    has_failed: bool = False  # This is true if its reply is an error, or if it has had no effect.
 
 
 class _Notes(NamedTuple):
@@ -260,7 +260,8 @@ class Receipts:
         if not isinstance(row, Labelled):
             self.tickets.replace(ticket, number)
             return
-        use = row.use and row.use._replace(end=end, has_failed=reply is not None and reply.kind == "error")
+        is_error = reply is not None and reply.kind == "error"
+        use = row.use and row.use._replace(end=end, has_failed=is_error or not row.use.until)  # A failed tell has no reply.
         if use is not None and use.chosen.first_ticket:
             # The first run has failed, so its ticket may expire at any time, and would leave no id.
             self._remember(use.chosen.first_ticket, use, number)

@@ -252,15 +252,15 @@ def test_an_ask_that_succeeds_in_a_retry_keeps_its_id(world):
     assert account.state() == 500
 
 
+def despite_errors(call, *arguments):
+    with suppress(HandlerFailed, ConnectionError):
+        call(*arguments)
+
+
 @pytest.mark.parametrize("other", ["caller", "actor"])
 def test_a_retried_ask_does_not_run_once_another_sender_has_succeeded_with_its_id(world, other):
     account = world.start()
     world.actors.register(Shop, name="second", args=[world.key], backoff="1m", max_backoff="1m")
-
-    def despite_errors(call, *arguments):
-        with suppress(HandlerFailed, ConnectionError):
-            call(*arguments)
-
     world.bank.is_down = True
     despite_errors(world.shop.tell, Shop.pay, 500)
     for _ in range(45):
@@ -273,4 +273,18 @@ def test_a_retried_ask_does_not_run_once_another_sender_has_succeeded_with_its_i
     for _ in range(60):
         despite_errors(world.actors.advance, "1m")
     assert world.shop.ask(Shop.pay, 500) is None
+    assert account.state() == 500
+
+
+def test_a_retried_ask_runs_although_a_tell_with_its_id_has_failed(world):
+    account = world.start(strict=False)
+    world.actors.register(Shop, name="second", args=[world.key], backoff="1m", max_backoff="1m")
+    world.bank.is_down = True
+    despite_errors(world.actors.actor_named("second", Shop).tell, Shop.pay, 500)
+    for _ in range(15):
+        despite_errors(world.actors.advance, "1m")
+    despite_errors(account.tell, Account.credit, 500)
+    world.bank.is_down = False
+    for _ in range(15):
+        despite_errors(world.actors.advance, "1m")
     assert account.state() == 500
