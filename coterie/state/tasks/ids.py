@@ -106,12 +106,13 @@ class TaskIds:
             return None
         return TaskRecord(0, task_id, "", b"", "succeeded", 0, 0, error=GONE)
 
-    @property
-    def trim_at(self) -> float:
-        """The time at which the leader must call `trim`."""
+    def trim_at(self, clock: int) -> float:
+        """Return when the leader must call `trim`, if `running` has last moved at `clock`."""
         if len(self.remembered) > remembered_ids.MAX_IDS:
             return 0
-        return self.remembered.first_end + SLACK
+        end = self.remembered.first_end
+        # An id that ends soon may wait for running time, and the time after a leader's last command never counts.
+        return (min(end, clock) if end <= clock + AFTER_END else end) + SLACK
 
     def trim(self, time: int, most: int) -> int:
         """Handle up to `most` ids that are expired or beyond the budget, and count them."""

@@ -29,7 +29,7 @@ EXPIRED: Final = "it expired before it could start"
 
 def advance_at(store: TaskStore) -> float:
     """Return when the leader must propose `AdvanceTasks`, in milliseconds since 1970."""
-    times = [store.settles_at if store.settles_at > 0 else math.inf, store.ids.trim_at]
+    times = [store.settles_at if store.settles_at > 0 else math.inf, store.ids.trim_at(store.clock)]
     for queue in store.queues.values():
         if queue.counts["delayed"] and (due := queue.due.first()) is not None:
             times.append(due[0])

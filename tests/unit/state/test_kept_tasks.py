@@ -263,6 +263,18 @@ def test_downtime_counts_towards_the_20_hours_but_not_towards_the_hour_after_the
     assert charge(state, time + 3).revision
 
 
+def test_leaders_that_last_less_than_an_hour_add_up_to_the_hour_after_the_end(state):
+    state.work()
+    charge(state)
+    succeed(state)
+    for days in (1, 2):  # The cluster runs for 40 minutes a day, and no other task makes its leader send the time.
+        start = NOW + days * 24 * HOUR
+        assert charge(state, start) == NOTHING
+        while (time := max(start, state.tasks.advance_at)) <= start + 2 * HOUR // 3:
+            state.do(AdvanceTasks(time, start))
+    assert charge(state, NOW + 3 * 24 * HOUR).revision
+
+
 @pytest.mark.parametrize(("form", "since"), [(FORMAT_14, ()), (FORMAT_15, (NOW + 30 * HOUR,))])
 def test_a_leader_says_since_when_it_leads(form, since):
     state, proposed = started(form), []
