@@ -1,6 +1,6 @@
 """The examples of the previous release run with the current code.
 
-Only the chat needs an upgrade step, since it gave `self.token` to a step.
+Two need an upgrade step. The chat gave `self.token` to a step, and the tutorial repeated the id of a task with other arguments.
 """
 
 from __future__ import annotations
@@ -32,7 +32,12 @@ UPGRADE_STEPS = {
     "examples/chat/agent.py": [
         (b"Draft(self.token, ", b"Draft(0, "),
         (b"replace(draft, exchange=exchange)", b"replace(draft, exchange=exchange, token=self.token)"),
-    ]
+    ],
+    "examples/tutorial/app.py": [
+        (b"import AsyncCluster, ", b"import AsyncCluster, IdConflict, "),
+        (b"    task = await send_receipt", b"    try:\n        task = await send_receipt"),
+        (b"    return task.id\n", b"    except IdConflict:\n        raise HTTPException(409) from None\n    return task.id\n"),
+    ],
 }
 
 
