@@ -187,20 +187,20 @@ async def queries_are_in_transaction(asks_request: bool = False) -> bool:
     if "django.db" not in sys.modules or not hasattr(sync, "ThreadSensitiveContext"):
         return False
     if getattr(sync.AsyncToSync.executors, "current", None) is not None:  # A thread waits for this coroutine, and runs its queries.
-        return await _ask_query_thread(sync)
+        return await _ask_query_thread(sync, ANSWER_TIME if asks_request else None)
     # Any other thread may be busy, and the caller must not wait for it.
     context = sync.SyncToAsync.thread_sensitive_context.get(None)
     executor = None if context is None else sync.SyncToAsync.context_to_thread_executor.get(context)
     if isinstance(executor, CallExecutor):
         return executor.in_transaction
     is_own_thread = threading.current_thread() in getattr(executor, "_threads", ())  # A plain view has called `asyncio.run`.
-    return asks_request and executor is not None and not is_own_thread and await _ask_query_thread(sync)
+    return asks_request and executor is not None and not is_own_thread and await _ask_query_thread(sync, ANSWER_TIME)
 
 
-async def _ask_query_thread(sync: Any) -> bool:
+async def _ask_query_thread(sync: Any, timeout: float | None) -> bool:
     """Return whether the thread of a coroutine's queries is inside `atomic`.
 
-    A thread that doesn't answer counts as outside, since it may be blocked until the coroutine ends.
+    A thread that doesn't answer in time counts as outside, since it may be blocked until the coroutine ends.
     """
     import asyncio  # The import costs nothing here, because the caller has already loaded asyncio.
 
@@ -213,7 +213,7 @@ async def _ask_query_thread(sync: Any) -> bool:
     asking = asyncio.ensure_future(ask())
     try:
         await asyncio.sleep(0)  # The time counts only once the thread has the question.
-        await asyncio.wait([asking], timeout=ANSWER_TIME)
+        await asyncio.wait([asking], timeout=timeout)
     finally:
         asking.cancel()
     return any(answers)
