@@ -57,9 +57,10 @@ def test_a_slow_old_step_does_not_use_up_the_timeout_of_an_open_one(release: Pat
     assert results.keys() == {"no options ended", "finish ended"}, results
 
 
-def test_if_further_old_work_needs_that_delay_the_message_stops_until_it_is_accepted(release: Path) -> None:
+@pytest.mark.parametrize("more", ["", '    await step("d", "works")\n'], ids=["old work", "old and new work"])
+def test_if_further_old_work_needs_that_delay_the_message_stops_until_it_is_accepted(release: Path, more: str) -> None:
     accepted = 0
-    for world in worlds_of(release, BEFORE_FURTHER_WORK, after=SERVICES["lingers"].seconds):
+    for world in worlds_of(release, BEFORE_FURTHER_WORK.replace("task = ", more + "task = "), after=SERVICES["lingers"].seconds):
         plan_retry = world._plan_retry
 
         def accept(world=world, plan_retry=plan_retry) -> None:

@@ -224,6 +224,11 @@ class Cursor:
         """Note that a wait has ended as it did before."""
         self._pending.discard(self._ends[wait])
 
+    @property
+    def is_delaying(self) -> bool:
+        """Whether the next event is the end of a step that the cursor `doubts`."""
+        return (event := self.next) is not None and event.kind is EventKind.ENDED and self.doubts(event.wait)
+
     def note_doubt(self) -> None:
         """Note that the attempt delays the outcome of a step that it `doubts`."""
         self._delayed_for = self._delayed_for or [self.path.events[place] for place in sorted(self._owed_old)]

@@ -554,7 +554,9 @@ class Waits(OvertakenWaits):
         # If an earlier attempt got an outcome here, its event stays pending, so the cursor lets nothing further through.
         if wait.phase is TrackedPhase.PARKED:
             self._note_replayed(wait)
-        elif has_begun and not self._cursor.has_end(wait.id):
+        # A stop during the delay of an adopted step is not stored, or an accepted path would meet it for ever. Any work that relies on
+        # that stop still holds the wait back in each replay.
+        elif has_begun and not self._cursor.has_end(wait.id) and not (self._cursor.has_starved and self._cursor.is_delaying):
             is_timed = isinstance(wait.start, NodeWaitStart) and wait.start.is_timed  # Stopping such a wait is no failure.
             mark = self._mark(wait, MarkKind.INTERRUPTED, None if is_timed else Output("error", "", b""))
             is_orphaned = wait.start.is_orphan and self._gather is not None and self._gather.is_cancelling
