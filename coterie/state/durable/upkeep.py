@@ -84,7 +84,7 @@ class TimerFiring:
         self._plan(table.schedule.none_before, now)
 
     def _must_probe(self, table: ActorTable, now: float) -> bool:
-        """Return whether to find out if the disks refuse signals, although nothing is due."""
+        """Return whether to check if the disks refuse signals, although nothing is due."""
         # Otherwise a wait could time out just after the disks have got room, before its refused signal is repeated.
         is_time = self._is_refused or now >= self._probe_at
         return is_time and table.format >= FORMAT_15 and any(table.waits.values()) and self._ports.lacks_room()

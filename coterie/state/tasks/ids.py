@@ -107,7 +107,7 @@ class TaskIds:
         return TaskRecord(0, task_id, "", b"", "succeeded", 0, 0, error=GONE)
 
     def trim_at(self, clock: int) -> float:
-        """Return when the leader must call `trim`, if `running` has last moved at `clock`."""
+        """Return when the leader must call `trim`, if `running` last moved at `clock`."""
         if len(self.remembered) > remembered_ids.MAX_IDS:
             return 0
         end = self.remembered.first_end
