@@ -12,13 +12,14 @@ from typing import Final, NamedTuple, Protocol
 
 import msgspec
 
+from coterie.proto.call_digests import ID_LIFETIME
 from coterie.proto.formats import FORMAT_11, FORMAT_14, FORMAT_15
-from coterie.proto.record_batch import IDENTITY_HEADER
 from coterie.state.durable.grants import Clock
 from coterie.state.durable.messages import (
     CHANGED,
     DEADLOCK,
     DEADLOCK_AFTER_SENDING,
+    ID_TIME,
     NO_OUTCOME,
     REFUSED,
     Ask,
@@ -219,7 +220,7 @@ class Asks:
         if self._stored(caller, ask.id) is not None:
             return None
         directory = self._directory
-        mail = self._joined(ask)
+        mail = ask.mail
         ticket = mail.ticket or number_key(directory.clock.revision) + ask.id[:8]
         callee = Party(ask.actor, key_in(mail.headers))
         origin = Origin(ask.topic, ask.seq, token)
@@ -230,8 +231,12 @@ class Asks:
         if directory.clock.format >= FORMAT_15 and (chosen := ChosenId.of(mail)) is not None:
             new.call = chosen.digest
         self._add(new)
+        message = Output("ask", ask.actor, mail.data, mail.headers, None, ticket, mail.keep)
         if refusal := directory.refusal_for(ask.actor, mail.headers):
             self._answer(new, Output("error", REFUSED, refusal.encode()))
+        elif directory.receipts.may_take_over(mail, directory[ask.actor]):
+            # The failed message keeps the id until the retry has left the outbox, so that no other sender repeats its steps meanwhile.
+            return message if self._wait(new, is_sent=False) else None
         elif why := directory.check_repeat(directory[ask.actor], mail, drops=False):
             self._refuse_id(new, why)
         elif directory.receipts.waits(ticket):
@@ -240,22 +245,31 @@ class Asks:
         elif why is not None or directory.receipts.knows(ticket):
             self._answer(new, directory.receipts.reply(ticket))
         elif self._wait(new, is_sent=False):
-            return Output("ask", ask.actor, mail.data, mail.headers, None, ticket, mail.keep)
+            return message
         return None
 
-    def _joined(self, ask: Ask) -> Mail:
-        """Return the message of an ask. A retry joins another use of its id."""
-        # A failure without effect has freed the `message_id`, and a retry has a new ticket. So the id alone wouldn't prevent a second run.
+    def retries_under_id(self, ask: Ask, derived: bytes, begun: Identity | None) -> bool:
+        """Return whether a failed ask runs again under the ticket of its `message_id`.
+
+        It then joins any other use of the id, and all later senders join it.
+
+        Args:
+            derived: The ticket that it gets otherwise.
+            begun: The callee's message, if its journal is set aside.
+        """
         directory = self._directory
-        mail = ask.mail
-        chosen = ChosenId.of(mail) if directory.clock.format >= FORMAT_15 else None
-        if chosen is None or not chosen.first_ticket or directory.refusal_for(ask.actor, mail.headers):
-            return mail
-        identity = Identity.parse((mail.headers or {}).get(IDENTITY_HEADER, ""))
-        if directory.receipts.knows(mail.ticket) or (identity is not None and identity.is_kept):  # Work that has begun must continue.
-            return mail
-        is_used = directory.receipts.is_done_or_waits(chosen.first_ticket, directory[ask.actor])
-        return mail._replace(ticket=chosen.first_ticket) if is_used else mail
+        if directory.clock.format < FORMAT_15 or ask.mail.keep <= ID_TIME or directory.refusal_for(ask.actor, ask.mail.headers):
+            return False
+        actor = directory[ask.actor]
+        receipts = directory.receipts
+        if receipts.knows(derived) and receipts.is_done_or_waits(derived, actor):  # Another caller has retried that way.
+            return False
+        if not receipts.is_done_or_waits(ask.mail.ticket, actor):
+            return receipts.can_release(ask.mail.ticket)
+        # Once the id has lapsed, another use of it may be new work, which doesn't finish the work that has begun.
+        lifetime = ID_LIFETIME if actor.keep is None else actor.keep
+        has_lapsed = begun is not None and (not lifetime or begun.time * 1000 + lifetime <= directory.clock.milliseconds)
+        return not has_lapsed
 
     def _refuse_id(self, ask: OpenAsk, why: str) -> None:
         is_final = self._directory.clock.format >= FORMAT_15

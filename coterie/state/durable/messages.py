@@ -95,7 +95,7 @@ class Mail(NamedTuple):
     asks: bool = False
 
 
-_CHOSEN_ID: Final = re.compile(" ".join(["((?:[0-9a-f]{2}){0,32})"] * 3))
+_CHOSEN_ID: Final = re.compile(" ".join(["((?:[0-9a-f]{2}){0,32})"] * 2))
 
 
 class ChosenId(NamedTuple):
@@ -104,10 +104,9 @@ class ChosenId(NamedTuple):
     digest: bytes  # See `call_digests`.
     # A sender outside an actor may transmit one message several times. These random bytes tell that from a further use of the id.
     nonce: bytes = b""
-    first_ticket: bytes = b""  # A failed ask runs again under a new ticket. This is then the ticket of its `message_id`.
 
     def __str__(self) -> str:
-        return f"{self.digest.hex()} {self.nonce.hex()} {self.first_ticket.hex()}"
+        return f"{self.digest.hex()} {self.nonce.hex()}"
 
     @classmethod
     def of(cls, mail: Mail) -> ChosenId | None:

@@ -22,7 +22,7 @@ from coterie.state.durable.history import Histories
 from coterie.state.durable.journal_entries import journal_key
 from coterie.state.durable.journals import Journals
 from coterie.state.durable.letters import OpenLetters, failed_mail, with_origins
-from coterie.state.durable.messages import ID_TIME, MAILBOX, REFUSED, Identity, Mail, Output, Waiting, key_in, seq_of
+from coterie.state.durable.messages import ID_TIME, MAILBOX, REFUSED, Identity, Mail, Output, Waiting, has_identity, key_in, seq_of
 from coterie.state.durable.receipts import Receipts, Settled, owner_of
 from coterie.state.durable.replies import ActorRecord
 from coterie.state.durable.schedule import Schedule
@@ -148,7 +148,10 @@ class Outputs:
                 or (effects.notes is not None and message.seq in effects.notes.rejected)
                 or self._table.journals.find(party, *Identity.of(message)[:2]) is not None
             )
-            if actor.keep is not None or not had_effect:
+            if not had_effect and message.asks and has_identity(message):
+                # Otherwise a caller that keeps retrying would block the id, and other senders would only get its errors.
+                self._table.receipts.limit_id(ticket, 0, had_effect)
+            elif actor.keep is not None or not had_effect:
                 self._table.receipts.limit_id(ticket, actor.keep, had_effect)
 
     def _answer(self, actor: ActorRecord, waiting: Waiting, reply: Output | None, letters: str, owner: str | None) -> None:
@@ -248,7 +251,11 @@ class Outputs:
         mail = Mail(output.data, output.headers, output.ticket, output.keep, output.kind == "ask")
         drops = self._clock.format < FORMAT_15
         if mail.asks:  # `Asks` has compared it, and does so again whenever a message with its ticket arrives.
-            why = "" if self._table.receipts.knows(mail.ticket) else None
+            receipts = self._table.receipts
+            # If no ask is open, another run has answered this retry while it was in the outbox.
+            if receipts.may_take_over(mail, receiver) and self._table.asks.waiting_for(mail.ticket):
+                receipts.release(mail.ticket)
+            why = "" if receipts.knows(mail.ticket) else None
         else:
             why = self._table.check_repeat(receiver, mail, drops)
         if why is None:

@@ -14,8 +14,8 @@ from typing import Final, NamedTuple
 import msgspec
 
 from coterie.proto.call_digests import ID_LIFETIME, UNKNOWN, conflicts
-from coterie.proto.formats import FORMAT_12
-from coterie.proto.record_batch import CALL_HEADER
+from coterie.proto.formats import FORMAT_12, FORMAT_15
+from coterie.proto.record_batch import CALL_HEADER, IDENTITY_HEADER
 from coterie.state.durable.grants import Clock
 from coterie.state.durable.mailbox import PAGE_BYTES
 from coterie.state.durable.messages import ID_TIME, ChosenId, Mail, Output, size_of
@@ -40,7 +40,8 @@ class IdUse(NamedTuple):
     chosen: ChosenId
     born: int  # The `ActorRecord.born` of the receiver.
     until: int  # The id lasts until this Unix time in milliseconds. With 0, its message has had no effect, so it goes with its ticket.
-    free_at: int | None = None  # If the class has `keep`, the id is free from this value of `Counters.clock` on, whatever `until` says.
+    # With `keep`, or after a retry without effect, the id is free from this value of `Counters.clock` on, whatever `until` says.
+    free_at: int | None = None
     end: int = 0  # The ticket's time in `EXPIRING`, once it is settled.
     has_failed: bool = False  # This is true if its reply is an error, or if it has had no effect.
 
@@ -51,7 +52,7 @@ class _Notes(NamedTuple):
     born: int = 0
     has_failed: int = 0
     has_keep: int = 0
-    reply: int = NO_REPLY  # The reply stays with the id only if the class has `keep`, but may also belong to another ticket.
+    reply: int = NO_REPLY  # The reply stays with the id only if the class has `keep`.
 
 
 class Labelled(NamedTuple):
@@ -163,11 +164,34 @@ class Receipts:
 
     def is_done_or_waits(self, ticket: bytes, actor: ActorRecord) -> bool:
         """Return whether a message that has not failed has this `message_id`."""
+        return self.is_taken(ticket, actor) and not self._has_failed(ticket, actor)
+
+    def _has_failed(self, ticket: bytes, actor: ActorRecord) -> bool:
         row = self.tickets.get(ticket)
-        if isinstance(row, Labelled) and row.use is not None and not (row.use.has_failed or self._is_free(row)):
-            return True
-        kept = self._recall(ticket, actor)
-        return kept is not None and not _Notes(*kept.notes).has_failed
+        if row is None:
+            kept = self._recall(ticket, actor)
+            return kept is not None and bool(_Notes(*kept.notes).has_failed)
+        if isinstance(row, Labelled) and row.use is not None:
+            return row.use.has_failed
+        reply = self.reply(ticket)
+        return reply is not None and reply.kind == "error"
+
+    def can_release(self, ticket: bytes) -> bool:
+        """Return False for a ticket whose row lacks its end, as those of 0.11.0 do."""
+        row = self.tickets.get(ticket)
+        return row is None or (isinstance(row, Labelled) and row.use is not None)
+
+    def may_take_over(self, mail: Mail, actor: ActorRecord) -> bool:
+        """Return whether an actor's ask is a retry whose id belongs to a failed message."""
+        is_retry = self._clock.format >= FORMAT_15 and mail.keep > ID_TIME and IDENTITY_HEADER in (mail.headers or ())
+        return is_retry and self.can_release(mail.ticket) and self._has_failed(mail.ticket, actor)
+
+    def release(self, ticket: bytes) -> None:
+        """Forget the id of a message that has ended, and its reply."""
+        self.remembered.forget(ticket)
+        row = self.tickets.get(ticket)
+        if isinstance(row, Labelled) and row.use is not None:
+            self._remove(ticket, row.use.end, row.number)
 
     def first_call(self, mail: Mail, actor: ActorRecord) -> FirstCall | None:
         """Return the earlier message with a ticket. None: the ticket is free for `add`."""
@@ -220,9 +244,9 @@ class Receipts:
         return number == WAITS, None if row is None else row[1]
 
     def signed(self, ticket: bytes, reply: Output) -> Output:
-        """Let a reply name its call, if `keep` can pass its id on before it is read."""
+        """Let a reply name its call, since its id may pass on before it is read."""
         row = self.tickets.get(ticket)
-        if not isinstance(row, Labelled) or row.use is None or row.use.free_at is None:
+        if not isinstance(row, Labelled) or row.use is None:
             return reply
         return reply._replace(headers=(reply.headers or {}) | {CALL_HEADER: row.use.chosen.digest.hex()})
 
@@ -238,7 +262,7 @@ class Receipts:
         """Give the id of a message that has just ended another time than the default.
 
         Args:
-            keep: The option of the class, in milliseconds.
+            keep: The time of the id in milliseconds, or None for the default.
         """
         row = self.tickets.get(ticket)
         if not isinstance(row, Labelled) or row.use is None:
@@ -262,10 +286,6 @@ class Receipts:
             return
         is_error = reply is not None and reply.kind == "error"
         use = row.use and row.use._replace(end=end, has_failed=is_error or not row.use.until)  # A failed tell has no reply.
-        if use is not None and use.chosen.first_ticket:
-            # The first run has failed, so its ticket may expire at any time, and would leave no id.
-            self._remember(use.chosen.first_ticket, use, number)
-            use = use._replace(until=0)
         self.tickets.replace(ticket, Labelled(number, row.label, use))
 
     def _remember(self, ticket: bytes, use: IdUse, reply: int) -> bool:
@@ -275,7 +295,7 @@ class Receipts:
         if not use.until or until <= counters.time:
             return False
         has_keep = use.free_at is not None
-        notes = _Notes(use.born, int(use.has_failed), int(has_keep), reply if has_keep or use.chosen.first_ticket else NO_REPLY)
+        notes = _Notes(use.born, int(use.has_failed), int(has_keep), reply if has_keep else NO_REPLY)
         self.remembered.remember(ticket, Remembered(until, use.chosen.digest, notes))
         return has_keep
 

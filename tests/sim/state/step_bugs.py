@@ -56,8 +56,8 @@ def thread_ignores_its_journal() -> Patch:
 
 def callee_runs_again_as_a_new_message() -> Patch:
     """After a requeue, a failed callee has neither its outcomes nor its uuids."""
-    original = journals._again
-    return journals, "_again", lambda ask, failure, form: original(ask, failure._replace(identity=None), form)
+    original = journals.Journals._again
+    return journals.Journals, "_again", lambda self, ask, failure: original(self, ask, failure._replace(identity=None))
 
 
 def repeat_asks_anew() -> Patch:

@@ -63,6 +63,9 @@ class Shop(ClusterActor[int]):
         except AlreadyApplied:
             return None
 
+    def note_payment(self, cents: int) -> None:
+        self.state = self.account.ask(Account.credit, cents)
+
     def pay_twice(self, first: int, second: int) -> int:
         self.account.ask(Account.credit, first)
         self.node.sleep("pause", 1)
@@ -288,3 +291,47 @@ def test_a_retried_ask_runs_although_a_tell_with_its_id_has_failed(world):
     for _ in range(15):
         despite_errors(world.actors.advance, "1m")
     assert account.state() == 500
+
+
+def pass_minutes(world, minutes):
+    for _ in range(minutes):
+        despite_errors(world.actors.advance, "1m")
+
+
+def retrying_shop(world, name):
+    world.actors.register(Shop, name=name, args=[world.key], strict=True, backoff="1m", max_backoff="1m")
+    return world.actors.actor_named(name, Shop)
+
+
+@pytest.mark.parametrize(("other", "minutes"), [("caller", 9), ("caller", 15), ("actor", 15), ("retrier", 2), ("retrier", 15)])
+def test_other_senders_join_a_retry_that_waits(world, other, minutes):
+    account = world.start(strict=True)
+    first = retrying_shop(world, "first")
+    second = retrying_shop(world, "second")
+    world.bank.is_down = True
+    despite_errors(first.tell, Shop.note_payment, 500)
+    pass_minutes(world, minutes)
+    if other == "retrier":
+        despite_errors(second.tell, Shop.note_payment, 500)
+        pass_minutes(world, minutes)
+    account.using(message_id="hold").tell(Account.hold, 1)
+    pass_minutes(world, 15)
+    world.bank.is_down = False
+    if other == "caller":
+        account.tell(Account.credit, 500)
+    elif other == "actor":
+        second.tell(Shop.note_payment, 500)
+    world.actors.advance("1h")
+    assert (account.state(), first.state(), second.state()) == (501, 501, 0 if other == "caller" else 501)
+
+
+def test_a_failed_retry_leaves_the_id_free(world):
+    account = world.start(strict=True)
+    shop = retrying_shop(world, "first")
+    world.bank.is_down = True
+    despite_errors(shop.tell, Shop.note_payment, 500)
+    pass_minutes(world, 15)
+    world.bank.is_down = False
+    assert account.ask(Account.credit, 500) == 500
+    pass_minutes(world, 3)
+    assert account.state() == shop.state() == 500

@@ -9,7 +9,9 @@ from coterie.proto.call_digests import call_digest
 from coterie.proto.formats import FORMAT_14, NEWEST_FORMAT
 from coterie.proto.record_batch import CALL_HEADER, HIDDEN_HEADERS, KEY_HEADER
 from coterie.state.commands import Declined, Done
-from coterie.state.durable.commands import BEGIN_FORMAT, ChangeKey, DeleteActor, ExpireRows, RegisterActor, SendMail
+from coterie.state.durable.asks import Party
+from coterie.state.durable.commands import BEGIN_FORMAT, ChangeKey, DeleteActor, ExpireRows, RegisterActor, SendMail, SentOutbox
+from coterie.state.durable.journal_values import Notes
 from coterie.state.durable.messages import Ask, ChosenId, Mail, Output, ticket_of
 from coterie.state.durable.receipts import ID_KEEP
 from coterie.state.durable.repairs import ChangeLetters, EraseTraces
@@ -161,6 +163,65 @@ def test_an_ask_in_the_outbox_is_refused_if_other_arguments_take_its_id():
     calls.commit(ADA, asks=(ask,))
     calls.carts.do(SendMail("cart", [mail(data=b"2", key="bob")]))
     assert calls.outcome(ADA, "credit").startswith(b"IdConflict")
+
+
+BOB = Party("cart", "bob")
+
+
+def ask_bob(calls):
+    ask = Ask(text_key("credit"), *calls.place(ADA), b"", "cart", mail(key="bob"))
+    calls.commit(ADA, asks=(ask,), notes=Notes(meanings={ask.id: b"meaning"}))
+
+
+def fail_after_a_step(calls):
+    """Let an ask fail with begun work, and requeue its caller. Returns that work's place."""
+    calls.send(ADA)
+    ask_bob(calls)
+    calls.step(BOB, "charge", b"paid")
+    place = calls.place(BOB)
+    calls.reply(BOB, "error")
+    calls.send(ADA, **calls.give_up(ADA))
+    return place
+
+
+@pytest.mark.parametrize("minutes", [0, 12])
+@pytest.mark.parametrize("is_queued", [False, True])
+def test_a_retry_continues_begun_work_under_its_id(minutes, is_queued):
+    calls = Calls(Replica("restart"))
+    place = fail_after_a_step(calls)
+    for _ in range(12 * minutes):
+        calls.carts.now += 5000
+        calls.carts.do(ExpireRows())
+    if is_queued:
+        calls.commit(ADA, outputs=[Output("publish", "news", b"1")])
+    ask_bob(calls)
+    calls.carts.do(SendMail("cart", [mail(key="bob")]))
+    calls.carts.do(SentOutbox(calls.actors.sent + len(calls.actors.outbox), 1, 1))
+    assert (calls.carts.waiting("bob"), calls.place(BOB)) == ([b"1"], place)
+    assert calls.actors.receipts.waits(mail(key="bob").ticket)
+    calls.reply(BOB)
+    assert calls.outcome(ADA, "credit") == calls.actors.receipts.reply(mail(key="bob").ticket).data == b"answer"
+
+
+def test_a_retry_continues_begun_work_beside_the_next_use_of_its_lapsed_id():
+    calls = Calls(Replica(), keep=0)
+    place = fail_after_a_step(calls)
+    calls.carts.do(SendMail("cart", [mail(data=b"2", key="bob")]))
+    ask_bob(calls)
+    calls.reply(BOB, data=b"other")
+    assert calls.place(BOB) == place
+    calls.reply(BOB)
+    assert calls.outcome(ADA, "credit") == b"answer"
+
+
+@pytest.mark.parametrize("is_upgraded", [False, True])
+def test_a_retry_leaves_the_error_of_format_14_with_its_ticket(is_upgraded):
+    calls = Calls(Replica("snapshot", FORMAT_14))
+    place = fail_after_a_step(calls)
+    if is_upgraded:
+        calls.carts.do(BEGIN_FORMAT[NEWEST_FORMAT]())
+    ask_bob(calls)
+    assert (calls.place(BOB), calls.actors.receipts.reply(mail(key="bob").ticket).kind) == (place, "error")
 
 
 def test_an_id_of_format_14_matches_anything_for_ten_minutes():
