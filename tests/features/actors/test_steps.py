@@ -3,6 +3,7 @@
 import asyncio
 import queue
 import threading
+from contextlib import nullcontext
 from dataclasses import dataclass, field, make_dataclass
 from decimal import Decimal
 from uuid import UUID, uuid4
@@ -209,8 +210,10 @@ def test_a_requeue_runs_a_failed_callee_again_unless_the_caller_has_gone_on(scen
     scene.requeue()
     eventually(lambda: len(letters(scene.cluster, scene.name)) == 2) if refunds else scene.results()
     assert (scene.books("ab"), runs) == (books, [first] * (1 if refunds else 2))
-    with pytest.raises(HandlerFailed):
+    # A repeat of the id gets the outcome of the latest run, and runs nothing.
+    with pytest.raises(HandlerFailed) if refunds else nullcontext():
         scene.cluster.actor_named(f"bank of {scene.name}", Account, key="b").using(message_id="deposit").ask(Account.add, 100)
+    assert (scene.books("ab"), runs) == (books, [first] * (1 if refunds else 2))
 
 
 def test_a_retry_that_asks_another_key_stops_and_sends_nothing(scene):
