@@ -41,7 +41,7 @@ arun = sync_to_async(run)
 run("drop table if exists shop_note; create table shop_note (id serial primary key); insert into shop_note select generate_series(-5, -1)")
 connection.close()
 
-@task
+@cluster.task(retries=0, concurrency=8, on_commit=False)  # Its result is awaited inside transactions too.
 async def session() -> int:
     return await arun("select pg_backend_pid()")
 
