@@ -15,7 +15,7 @@ def with_digest(headers: Any, value: object, data: bytes, is_unheard: bool = Fal
 
     Headers that already have a digest stay as they are. So do invalid ones, which the node refuses.
     """
-    if not isinstance(headers, Mapping | None) or DIGEST_HEADER in (headers or ()):
+    if headers is not None and (not isinstance(headers, Mapping) or DIGEST_HEADER in headers):
         return headers
     meaning = data
     if not isinstance(value, (bytes, bytearray, memoryview)):

@@ -29,6 +29,7 @@ from coterie.actors.runtime.futures import refused
 from coterie.actors.runtime.outage import Outage
 from coterie.actors.sender import current_sender
 from coterie.durable.caller.naming import Naming
+from coterie.proto.record_batch import DIGEST_HEADER
 from coterie.sdk import INTERNAL_PACKAGES
 from coterie.sdk.actor_call import CURRENT_CALL, refuse_bypass
 from coterie.sdk.link import Link, R
@@ -246,7 +247,7 @@ class SupervisorRef(Naming, pykka.ActorRef[S]):
             message.accepted = True
             if block:
                 return self._publish_accepted(message, timeout)
-        if message.__class__ is Publish and message.data.__class__ is bytes and message.message_id is None:
+        if message.__class__ is Publish and message.data.__class__ is bytes and (message.message_id is None or _has_digest(message)):
             return self.link.ask(message, block=block, timeout=timeout)
         if not _is_for_node(message):
             if self._forked():
@@ -292,7 +293,7 @@ class SupervisorRef(Naming, pykka.ActorRef[S]):
             message.accepted = True  # Its sender would not learn of a refusal.
         if (collector := told.current.get()) is not None and message.__class__ in (Publish, PublishMany):
             self._tell_for_handler(message, collector)
-        elif message.__class__ is Publish and message.data.__class__ is bytes and message.message_id is None:
+        elif message.__class__ is Publish and message.data.__class__ is bytes and (message.message_id is None or _has_digest(message)):
             self.link.tell(message)
         elif not _is_for_node(message):
             if not self._forked():  # otherwise no thread reads the inbox
@@ -479,6 +480,10 @@ def _runs_accepted_work() -> bool:
 def _refuse_publish(message: object) -> None:
     if isinstance(message, PublishMany) or (isinstance(message, Publish) and message.message_id is None):
         refuse_bypass("the cluster's own publish", "self.node.tell(Publish(…))")
+
+
+def _has_digest(message: Publish) -> bool:
+    return type(message.headers) is dict and DIGEST_HEADER in message.headers
 
 
 def _is_for_node(message: object) -> bool:
