@@ -88,6 +88,7 @@ class LmdbEnvironment:
         self._recent: deque[Commit] = deque(maxlen=RECENT_COMMITS)
         self._busy_since = 0.0  # The current write or sync began at this monotonic time. It is 0.0 if none is running.
         self._released = False
+        self._close_ended = threading.Event()  # It is set once the first `close` has stopped waiting for the disk.
         self._full_since = 0.0  # Writes began to fail on a full disk at this time. It is 0.0 if the latest write succeeded.
         self._full_disk = FullDiskDetector(path)
         self._survives_full_disk = False
@@ -458,13 +459,19 @@ class LmdbEnvironment:
                 when the files are closed.
         """
         with self._gate:
-            if self._closed:
-                return
+            is_first = not self._closed
             self._closed = True
+        if not is_first:
+            # A failed node's Raft actor closes the log in its own thread. The node must not take that time for a disk that hangs.
+            self._close_ended.wait(CLOSE_PATIENCE)
+            return
         errors: list[Exception] = []
         closer = threading.Thread(target=self._release, args=(errors,), name=f"close {self.path.name}", daemon=True)
-        closer.start()
-        closer.join(CLOSE_PATIENCE)
+        try:
+            closer.start()
+            closer.join(CLOSE_PATIENCE)
+        finally:
+            self._close_ended.set()
         if closer.is_alive():
             raise StorageError(
                 f"{self._name}: the disk has not answered for {CLOSE_PATIENCE:g} s; the files stay open until it answers or the process ends"

@@ -203,6 +203,25 @@ def test_node_with_a_dead_disk_stops_and_keeps_its_directory_locked(tmp_path, mo
 LAYOUT = Layout("coterie test", 1, ("things",), False, "none")
 
 
+def test_a_second_close_waits_for_the_first_one(tmp_path, monkeypatch):
+    monkeypatch.setattr(lmdb_env, "CLOSE_PATIENCE", WAIT)
+    environment = LmdbEnvironment.open(tmp_path / "x", LAYOUT, Identity("n1", "a"))
+    seen = []
+
+    def close():
+        environment.close()
+        seen.append(environment.released)
+
+    closers = [threading.Thread(target=close) for _ in range(2)]
+    with environment.read():  # The files stay open for this reader.
+        for closer in closers:
+            closer.start()
+            closer.join(0.1)
+    for closer in closers:
+        closer.join(WAIT)
+    assert seen == [True, True]
+
+
 def test_environment_reports_a_slow_write_and_closes_after_it_ends(tmp_path, monkeypatch):
     monkeypatch.setattr(lmdb_env, "CLOSE_PATIENCE", 0.2)
     environment = LmdbEnvironment.open(tmp_path / "x", LAYOUT, Identity("n1", "a"))
