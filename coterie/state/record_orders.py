@@ -1,4 +1,4 @@
-"""What operators have ordered for the failing records of functions and handlers.
+"""Declares the retries and skips that operators order for failing records.
 
 The orders are ordinary keys of one map, so snapshots, backups and earlier versions need nothing new. Each value is an `Order` in JSON.
 """

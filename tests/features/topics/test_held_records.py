@@ -193,7 +193,7 @@ def test_a_class_holds_only_the_topics_of_its_latest_version(start: Start) -> No
 
 def test_a_position_of_the_previous_release_holds_nothing(start: Start) -> None:
     with start() as cluster:
-        cluster.ref.ask(move_request("coterie.on/old", 0, {"orders": 1}))  # A process of 0.11.0 has stored no more than this.
+        cluster.ref.ask(move_request("coterie.on/old", 0, {"orders": 1}))  # A process of 0.11.0 stores only this.
         for seq in range(1, 41):
             assert cluster.publish("orders", DATA).seq == seq
         eventually(lambda: kept(cluster, "orders") == (40, 40))
