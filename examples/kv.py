@@ -138,6 +138,7 @@ def main() -> None:
         seeds_csv="" if options.id == "n1" else options.seed,
         bootstrap=options.id == "n1",
         data_dir=f"{options.data}/{options.id}" if options.data else "",
+        in_memory=not options.data,
         command_snapshot_every=options.snapshot_every,
     )
     done = threading.Event()

@@ -111,6 +111,7 @@ def main() -> None:
 
     config = Config(
         node_id=options.id,
+        in_memory=True,  # A real service needs a `data_dir`, or its tokens start again after a restart of all nodes.
         raft_addr=f"127.0.0.1:{raft}",
         mem_bind=f"127.0.0.1:{gossip}",
         mgmt_addr=f"127.0.0.1:{mgmt}",

@@ -56,7 +56,7 @@ cluster = Cluster.from_env(retain_age="7d")
 | `COTERIE_HOSTS=localhost` and `COTERIE_DATA` | uses the only node, on [one host](../operate/one-host.md) |
 | `COTERIE_HOSTS`, `COTERIE_SECRET` and `COTERIE_DATA` | is a replica, and uses a node on its own machine |
 | `COTERIE_HOSTS` and `COTERIE_SECRET` | is a client, without a node or a disk |
-| `COTERIE_ID`, with `COTERIE_JOIN` or `COTERIE_BOOTSTRAP` and others | uses a node that you set up by hand |
+| `COTERIE_ID`, with `COTERIE_JOIN` or `COTERIE_BOOTSTRAP` and others | uses a node that you set up by hand, which needs `COTERIE_DATA` or `COTERIE_IN_MEMORY` |
 | `COTERIE_DATA` and `COTERIE_WORKER=false` | is [a script](processes.md#scripts) beside a running node |
 
 `COTERIE_SECRET_FILE` can replace `COTERIE_SECRET`. `AsyncCluster` and `Config` have `from_env` too. It starts nothing and reads no file.

@@ -60,7 +60,7 @@ def make(target: Path) -> None:
     directory = target / "n1"
     cluster = Cluster(node_id="n1", data_dir=str(directory), bootstrap=True, command_snapshot_every=20, **ANYWHERE).start()
     addresses = cluster.ref.addresses()
-    other = Cluster(node_id="n2", seeds_csv=addresses["gossip"], **ANYWHERE).start()  # outside the quorum
+    other = Cluster(node_id="n2", in_memory=True, seeds_csv=addresses["gossip"], **ANYWHERE).start()  # outside the quorum
     (target / "facts.json").write_text(json.dumps(use(cluster, other), indent=2, ensure_ascii=False) + "\n")
     backup = ["backup", str(target / "n1.backup"), "--addr", addresses["mgmt"]]
     subprocess.run([Path(sys.executable).with_name("clusterctl"), *backup], check=True)

@@ -159,7 +159,10 @@ def answers() -> Iterator[str]:
     """Yield the JSON fields in `CALLS`, and those with which a node answers them."""
     here: dict[str, Any] = {"raft_addr": FREE_PORT, "mem_bind": FREE_PORT, "mgmt_addr": FREE_PORT}
     direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    with coterie.Cluster(handler=_Answers, node_id="n1", bootstrap=True, request_timeout=60, **here) as cluster, cluster.lock("l", ttl=600):
+    with (
+        coterie.Cluster(handler=_Answers, node_id="n1", in_memory=True, bootstrap=True, request_timeout=60, **here) as cluster,
+        cluster.lock("l", ttl=600),
+    ):
         for target, body in CALLS:
             url, content = f"http://{cluster.ref.addresses()['http']}{target}", body and json.dumps(body).encode()
             try:

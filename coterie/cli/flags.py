@@ -292,10 +292,11 @@ SETTINGS: Final = combine(
     flag("retain-total-bytes", "Bytes to keep in all topics together. Default: no limit.", metavar="SIZE"),
     flag(
         "data",
-        "Directory for the state of the node. Default: the node keeps its state in memory.",
+        "Directory for the state of the node. A node needs it, or --in-memory.",
         metavar="DIRECTORY",
         callback=_refuse_dash,
     ),
+    switch("in-memory", "Start without --data, for a test. The node loses all its state when it stops."),
     flag("archive", "Archive of the cluster: s3://bucket/path or file:///path. Only COTERIE_ARCHIVE_KEY sets its key.", metavar="URL"),
     flag("archive-interval", "Time between two uploads to the archive.", show_default="1s", metavar="DURATION"),
     flag("archive-keep", "How far back a restore from the archive can go.", show_default="604800s", metavar="DURATION"),

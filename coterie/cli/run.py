@@ -102,7 +102,7 @@ def flag_of(field: str) -> str:
 def ignored_variables(environ: Mapping[str, str], known: Collection[str]) -> list[str]:
     """Return warnings about variables that look like settings, but are none.
 
-    With `COTERIE_DATA_DIR` instead of `COTERIE_DATA`, the node would keep its state in memory.
+    With `COTERIE_DATA_DIR` instead of `COTERIE_DATA`, for example, the node has no directory.
 
     Args:
         known: The variables of all commands.

@@ -120,7 +120,7 @@ def test_a_host_name_that_other_machines_can_reach_needs_tls(machine: Machines) 
 
     `n1` is the address of eth0, `localhost` is loopback.
     """
-    run = ("run", "--id", "n1", "--raft-addr")
+    run = ("run", "--id", "n1", "--in-memory", "--raft-addr")
     refused = subprocess.run(machine.at("n1", CLUSTERCTL, *run, "n1:9520"), capture_output=True, text=True, timeout=WAIT, check=False)
     assert refused.returncode == 2
     assert "raft_addr='n1:9520': other machines can reach this address" in refused.stderr

@@ -58,7 +58,7 @@ class Ours:
     def __init__(self, name: str, handler: bool = True, **options: object) -> None:
         self.received: list[tuple[Record, bytes]] = []
         self.news = threading.Condition()
-        self.cluster = Cluster(Config(node_id=name, repl_retry=0.3, **ANYWHERE, **options))
+        self.cluster = Cluster(Config(node_id=name, in_memory=True, repl_retry=0.3, **ANYWHERE, **options))
         self.addresses = self.cluster.ref.addresses()
         if handler:
             self.register()

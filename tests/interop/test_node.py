@@ -29,7 +29,7 @@ def node() -> Iterator[Callable[..., ClusterRef]]:
 
     def start(name: str, **options: object) -> ClusterRef:
         anywhere = {"raft_addr": "127.0.0.1:0", "mem_bind": "127.0.0.1:0", "mgmt_addr": "127.0.0.1:0"}
-        running.append(ClusterSupervisor.start(Config(node_id=name, **anywhere, **options)))
+        running.append(ClusterSupervisor.start(Config(node_id=name, in_memory=True, **anywhere, **options)))
         return running[-1]
 
     yield start

@@ -29,10 +29,10 @@ def test_exit_codes_and_json_report_dead_nodes(capsys):
     Dead nodes missing from the JSON.
     """
     with contextlib.ExitStack() as stack:
-        nodes = {"n1": stack.enter_context(Cluster(Config(node_id="n1", bootstrap=True, **FREE)))}
+        nodes = {"n1": stack.enter_context(Cluster(Config(node_id="n1", in_memory=True, bootstrap=True, **FREE)))}
         addresses = nodes["n1"].ref.addresses()
         for name in ("n2", "n3"):
-            nodes[name] = stack.enter_context(Cluster(Config(node_id=name, seeds_csv=addresses["gossip"], **FREE)))
+            nodes[name] = stack.enter_context(Cluster(Config(node_id=name, in_memory=True, seeds_csv=addresses["gossip"], **FREE)))
             nodes["n1"].join(name, nodes[name].ref.addresses()["raft"])
         eventually(lambda: ask(capsys, addresses["mgmt"])[0] == 0, "the cluster is healthy", within=10)
         nodes["n3"].stop()

@@ -308,7 +308,15 @@ def test_a_handler_that_publishes_inside_its_own_call_never_deadlocks(tmp_path):
     handler = Echo.start(box)
     try:
         with Cluster(
-            Config(node_id="n1", bootstrap=True, raft_addr="127.0.0.1:0", mem_bind="127.0.0.1:0", mgmt_addr="127.0.0.1:0", repl_window=1)
+            Config(
+                node_id="n1",
+                in_memory=True,
+                bootstrap=True,
+                raft_addr="127.0.0.1:0",
+                mem_bind="127.0.0.1:0",
+                mgmt_addr="127.0.0.1:0",
+                repl_window=1,
+            )
         ) as cluster:
             box.append(cluster.ref)
             cluster.register(handler)
@@ -331,7 +339,7 @@ def test_an_asyncio_application_can_cancel_calls_and_needs_no_ticks(tmp_path):
 
     Two event loops in two threads use one node, and cancel some of their calls.
     """
-    config = Config(node_id="n1", bootstrap=True, raft_addr="127.0.0.1:0", mem_bind="127.0.0.1:0", mgmt_addr="127.0.0.1:0")
+    config = Config(node_id="n1", in_memory=True, bootstrap=True, raft_addr="127.0.0.1:0", mem_bind="127.0.0.1:0", mgmt_addr="127.0.0.1:0")
 
     async def work(cluster, name):
         cancelled = 0

@@ -45,7 +45,7 @@ OUTPUT: Final = "node.log"  # The node's process writes its output to this file 
 # These settings concern only the service's process, not the node.
 LOCAL: Final = frozenset(
     {"app_handlers", "on_leader_change", "on_election_start", "on_election_end", "isolation", "switch_interval", "worker", "token_file"}
-    | {"trace_keys", *WORKER_DEFAULTS}
+    | {"in_memory", "trace_keys", *WORKER_DEFAULTS}
 )
 # Only a setting with its default value needs to be marked as explicit, since any other value shows that.
 _DEFAULTS: Final = {field.name: field.default for field in attrs.fields(Config)}

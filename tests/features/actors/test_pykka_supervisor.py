@@ -86,7 +86,7 @@ def client_of(cluster: LocalCluster) -> Config:
 
 
 def single(**more: Any) -> Config:
-    return Config(node_id="n1", bootstrap=True, raft_addr=ANY, mem_bind=ANY, mgmt_addr=ANY, **RETRIES, **more)
+    return Config(node_id="n1", in_memory=True, bootstrap=True, raft_addr=ANY, mem_bind=ANY, mgmt_addr=ANY, **RETRIES, **more)
 
 
 @pytest.fixture(scope="module", params=[pytest.param("thread", marks=pytest.mark.smoke), "process", "client"])

@@ -168,6 +168,7 @@ def test_a_member_outside_the_quorum_uses_the_cache():
         here = dict.fromkeys(("raft_addr", "mem_bind", "mgmt_addr"), "127.0.0.1:0")
         with Cluster(
             node_id="outside",
+            in_memory=True,
             discovery_kind="static",
             seeds_csv=cluster["n1"].ref.addresses()["gossip"],
             request_timeout=WAIT,

@@ -87,9 +87,17 @@ def test_the_node_follows_changes_of_the_seeds_file_and_reports_its_errors(nodes
 
 def test_a_node_that_members_on_other_machines_cannot_reach_says_so() -> None:
     seed, other_machine = free_address(), "192.0.2.1:7946"
-    first = Cluster(node_id="n1", bootstrap=True, mem_bind=seed, mem_adv=other_machine, raft_addr=free_address(), mgmt_addr=free_address())
+    first = Cluster(
+        node_id="n1",
+        in_memory=True,
+        bootstrap=True,
+        mem_bind=seed,
+        mem_adv=other_machine,
+        raft_addr=free_address(),
+        mgmt_addr=free_address(),
+    )
     listens = {"mem_bind": free_address(), "raft_addr": free_address(), "mgmt_addr": free_address()}
-    with first, Cluster(node_id="n2", seeds_csv=seed, **listens) as second:
+    with first, Cluster(node_id="n2", in_memory=True, seeds_csv=seed, **listens) as second:
 
         def warned() -> bool:
             return any(f"can't reach n2 at mem_bind='{listens['mem_bind']}'" in warning for warning in second.status(local=True).warnings)

@@ -44,7 +44,15 @@ def test_the_status_says_which_server_a_renamed_node_must_replace() -> None:
     with LocalCluster(3, auto_join=True) as cluster:
         seed, raft = cluster["n1"].ref.addresses()["gossip"], cluster["n3"].ref.addresses()["raft"]
         cluster.kill("n3")
-        with Cluster(node_id="renamed", raft_addr=raft, mem_bind=free_address(), mgmt_addr=free_address(), seeds_csv=seed, auto_join=True):
+        with Cluster(
+            node_id="renamed",
+            in_memory=True,
+            raft_addr=raft,
+            mem_bind=free_address(),
+            mgmt_addr=free_address(),
+            seeds_csv=seed,
+            auto_join=True,
+        ):
             cluster.wait_until(lambda: "remove n3 from the quorum" in "".join(cluster.leader.status().warnings), TIMEOUT, "the remedy")
             cluster.leader.leave("n3")
             voters = ["n1", "n2", "renamed"]

@@ -38,7 +38,7 @@ def start() -> Iterator[Start]:
         def node(name: str, port: int, *seeds: int, **config: Any) -> Cluster:
             csv = ",".join(f"127.0.0.1:{seed}" for seed in seeds)
             addresses = LOOPBACK | {"mem_bind": f"127.0.0.1:{port}"}
-            return stack.enter_context(Cluster(Config(node_id=name, seeds_csv=csv, **addresses | config)))
+            return stack.enter_context(Cluster(Config(node_id=name, in_memory=True, seeds_csv=csv, **addresses | config)))
 
         yield node
 
@@ -185,7 +185,7 @@ def test_a_second_cluster_ends_at_the_first_message_from_the_other_clusters_lead
 
 def test_a_node_without_a_data_directory_that_formed_a_second_cluster_is_advised_to_use_seeds(local: LocalCluster, tmp_path: Path) -> None:
     """After a restart, it would form a second cluster again."""
-    config = replace_disk(local, "n1", tmp_path) | {"data_dir": ""}
+    config = replace_disk(local, "n1", tmp_path) | {"data_dir": "", "in_memory": True}
     assert "Start this node with the other nodes as seeds" in failure_after_start(bootstrap=True, **config)
     with Cluster(Config(bootstrap=True, seeds_csv=gossip(local, "n2", "n3"), **config)) as first:
         eventually(lambda: first.status(local=True).leader_id == local.leader.name, "n1 follows the leader of its cluster", within=30)

@@ -20,7 +20,16 @@ WAIT = 60
 
 
 def config(**more: Any) -> Config:
-    return Config(node_id="n1", bootstrap=True, raft_addr=FREE_PORT, mem_bind=FREE_PORT, mgmt_addr=FREE_PORT, request_timeout=WAIT, **more)
+    return Config(
+        node_id="n1",
+        in_memory=True,
+        bootstrap=True,
+        raft_addr=FREE_PORT,
+        mem_bind=FREE_PORT,
+        mgmt_addr=FREE_PORT,
+        request_timeout=WAIT,
+        **more,
+    )
 
 
 class Orders(HandlerActor):
@@ -102,7 +111,7 @@ handler = logging.Handler(logging.WARNING)
 handler.emit = lambda record: (os.write(1, f"{{role if os.getpid() == PARENT else 'worker'}}: {{record.getMessage()}}\\n".encode()), warned.set())
 logging.getLogger().addHandler(handler)
 role, PARENT, ANY = "parent", os.getpid(), "127.0.0.1:0"
-settings = dict(node_id="n1", bootstrap=True, raft_addr=ANY, mem_bind=ANY, mgmt_addr=ANY)
+settings = dict(node_id="n1", in_memory=True, bootstrap=True, raft_addr=ANY, mem_bind=ANY, mgmt_addr=ANY)
 {}
 """
 FORKS = """

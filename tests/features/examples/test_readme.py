@@ -45,7 +45,7 @@ FREE = {"raft_addr": "127.0.0.1:0", "mem_bind": "127.0.0.1:0", "mgmt_addr": "127
 
 
 def config(name: str = "n1", **more: Any) -> Config:
-    return Config(**({"node_id": name, "bootstrap": True} | FREE | more))
+    return Config(**({"node_id": name, "in_memory": True, "bootstrap": True} | FREE | more))
 
 
 @pytest.mark.parametrize("block", BLOCKS, ids=range(len(BLOCKS)))
@@ -265,7 +265,7 @@ def test_using_the_reference_after_a_fork_raises_an_error_with_advice() -> None:
     script = """
 import os, sys
 from coterie import ClusterSupervisor, Config, Publish
-node = ClusterSupervisor.start(Config(node_id="n1", bootstrap=True, raft_addr="127.0.0.1:0", mem_bind="127.0.0.1:0", mgmt_addr="127.0.0.1:0"))
+node = ClusterSupervisor.start(Config(node_id="n1", in_memory=True, bootstrap=True, raft_addr="127.0.0.1:0", mem_bind="127.0.0.1:0", mgmt_addr="127.0.0.1:0"))
 pid = os.fork()
 if pid == 0:
     try:

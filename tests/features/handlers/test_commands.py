@@ -224,7 +224,7 @@ def test_a_member_outside_the_quorum_applies_and_proposes_and_fetches_missed_com
             cluster.apply("add", b"%d" % n)
         first = cluster.apply("add", b"once", session="s", number=1)
         seed = cluster["n1"].ref.addresses()["gossip"]
-        config = Config(node_id="guest", raft_addr=FREE_PORT, mem_bind=FREE_PORT, mgmt_addr=FREE_PORT, seeds_csv=seed)
+        config = Config(node_id="guest", in_memory=True, raft_addr=FREE_PORT, mem_bind=FREE_PORT, mgmt_addr=FREE_PORT, seeds_csv=seed)
         guest = LocalNode(config, WithSnapshots)
         try:
             cluster.wait_until(lambda: len(ledger_of(guest)) >= 201, what=lambda: f"the guest has {len(ledger_of(guest))}")

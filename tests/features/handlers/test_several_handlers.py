@@ -44,7 +44,7 @@ class View(Recorder):
 
 @pytest.fixture(params=["thread", "process"])
 def settings(request: pytest.FixtureRequest, tmp_path: Path) -> dict[str, Any]:
-    fixed = {"node_id": "n1", "bootstrap": True, "raft_addr": ANY, "mem_bind": ANY, "mgmt_addr": ANY}
+    fixed = {"node_id": "n1", "in_memory": True, "bootstrap": True, "raft_addr": ANY, "mem_bind": ANY, "mgmt_addr": ANY}
     return fixed | {"data_dir": str(tmp_path / "n1"), "isolation": request.param, "repl_retry": 0.05, "repl_attempts": 0}
 
 

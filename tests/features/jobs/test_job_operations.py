@@ -25,7 +25,7 @@ YEARLY = "0 0 1 1 *"
 
 def new_cluster(**more: Any) -> Cluster:
     addresses = {name: free_address() for name in ("raft_addr", "mem_bind", "mgmt_addr", "grpc_addr")}
-    return Cluster(**{"node_id": "n1", "bootstrap": True, **addresses, **more})
+    return Cluster(**{"node_id": "n1", "in_memory": True, "bootstrap": True, **addresses, **more})
 
 
 @pytest.fixture(scope="module")

@@ -321,7 +321,7 @@ def test_a_lock_whose_release_found_no_quorum_is_free_once_there_is_one(tmp_path
 
 def run(story: Any) -> None:
     async def started() -> None:
-        async with AsyncCluster(Config(node_id="n1", isolation="thread", **HERE)) as cluster:
+        async with AsyncCluster(Config(node_id="n1", in_memory=True, isolation="thread", **HERE)) as cluster:
             async with cluster.lock("warm up"):
                 pass
             await story(cluster)

@@ -48,6 +48,7 @@ class Echo(HandlerActor):
 def node() -> Iterator[Cluster]:
     config = Config(
         node_id="n1",
+        in_memory=True,
         bootstrap=True,
         raft_addr="127.0.0.1:0",
         mem_bind="127.0.0.1:0",
@@ -345,7 +346,7 @@ def test_a_subscriber_that_does_not_read_delays_nobody(node: Cluster, channel: g
 
 
 def test_health_reports_a_node_without_a_leader_as_not_serving_and_watches_its_recovery() -> None:
-    config = Config(node_id="n7", raft_addr="127.0.0.1:0", mem_bind="127.0.0.1:0", mgmt_addr="127.0.0.1:0")
+    config = Config(node_id="n7", in_memory=True, raft_addr="127.0.0.1:0", mem_bind="127.0.0.1:0", mgmt_addr="127.0.0.1:0")
     with Cluster(config) as alone, grpc.insecure_channel(alone.ref.addresses()["grpc"]) as channel:
         assert [health(channel, s) for s in ("", "cluster.v1.Management", "cluster.v1.Replication", "coterie.v1.Node")] == [1, 2, 2, 1]
         with pytest.raises(grpc.RpcError) as refused:
@@ -367,6 +368,7 @@ def test_health_reports_a_node_without_a_leader_as_not_serving_and_watches_its_r
         assert received.get(timeout=TIMEOUT) == 2
         leader = Config(
             node_id="n8",
+            in_memory=True,
             bootstrap=True,
             raft_addr="127.0.0.1:0",
             mem_bind="127.0.0.1:0",
@@ -394,7 +396,7 @@ def test_three_nodes_form_a_cluster_with_grpc_on_the_management_address() -> Non
     with contextlib.ExitStack() as stack:
 
         def start(name: str, **options: Any) -> Cluster:
-            config = Config(node_id=name, mgmt_proto="grpc", app_handlers=Echo, **ANYWHERE, **options)
+            config = Config(node_id=name, in_memory=True, mgmt_proto="grpc", app_handlers=Echo, **ANYWHERE, **options)
             return stack.enter_context(Cluster(config))
 
         def client(node: Cluster) -> Json:

@@ -588,7 +588,7 @@ def test_a_watch_ends_with_its_cluster_although_its_reader_is_too_slow(monkeypat
 
 def test_asyncio_has_the_same_maps() -> None:
     async def story() -> None:
-        async with AsyncCluster(Config(node_id="n1", isolation="thread", **HERE)) as cluster:
+        async with AsyncCluster(Config(node_id="n1", in_memory=True, isolation="thread", **HERE)) as cluster:
             flags = cluster.map("flags", Flag)
             assert await flags.get("a", 7) == 7
             view = await flags.view()

@@ -283,7 +283,7 @@ def test_the_events_command_stops_after_its_duration_and_on_ctrl_c(server: Serve
 
 
 def test_the_events_command_reports_that_the_node_is_stopping() -> None:
-    with Cluster(Config(node_id="n1", bootstrap=True, **FREE)) as node:
+    with Cluster(Config(node_id="n1", in_memory=True, bootstrap=True, **FREE)) as node:
         addr = node.ref.addresses()["mgmt"]
         program = Program(*CTL, "events", "--addr", addr)
         actor = node.ref.actor

@@ -79,7 +79,9 @@ class ThreeVoters:
 
     def add(self, name: str, seeds: str = "", **config: Any) -> Cluster:
         self.calls[name] = Calls()
-        node = Cluster(Config(node_id=name, seeds_csv=seeds, bootstrap=not seeds, **ANY, **self.calls[name].config(), **config)).start()
+        node = Cluster(
+            Config(node_id=name, in_memory=True, seeds_csv=seeds, bootstrap=not seeds, **ANY, **self.calls[name].config(), **config)
+        ).start()
         self.nodes[name], self.seen[name] = node, Collected(node)
         return node
 
@@ -178,7 +180,7 @@ def test_async_cluster_events_arrive_as_they_happen(voters: ThreeVoters) -> None
     seed = voters.nodes["n1"].ref.addresses()["gossip"]
 
     async def main() -> None:
-        async with AsyncCluster(Config(node_id="n5", seeds_csv=seed, **ANY)) as cluster:
+        async with AsyncCluster(Config(node_id="n5", in_memory=True, seeds_csv=seed, **ANY)) as cluster:
             here = set[str]()
             async for event in cluster.events():
                 if isinstance(event, MemberJoin):

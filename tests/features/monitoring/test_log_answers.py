@@ -90,7 +90,7 @@ def test_the_logs_explain_each_change_of_leader_and_quorum_once_on_every_node(se
 
 ALONE = """
 from coterie import Cluster, Config
-with Cluster(Config(node_id="n1", bootstrap=True, raft_addr="127.0.0.1:0", mem_bind="127.0.0.1:0", mgmt_addr="127.0.0.1:0")) as cluster:
+with Cluster(Config(node_id="n1", in_memory=True, bootstrap=True, raft_addr="127.0.0.1:0", mem_bind="127.0.0.1:0", mgmt_addr="127.0.0.1:0")) as cluster:
     cluster.publish("t", b"x")
 """
 

@@ -188,7 +188,10 @@ def test_a_node_with_tls_exports_the_expiry_of_its_certificates(tmp_path: Path) 
     addresses = dict.fromkeys(("raft_addr", "mem_bind", "mgmt_addr"), "127.0.0.1:0")
     context = ssl.create_default_context(cafile=files["ca"])
     context.load_cert_chain(files["client"]["cert"], files["client"]["key"])
-    with Cluster(Config(node_id="n1", bootstrap=True, **addresses, **tls)) as cluster, httpx.Client(verify=context, timeout=WAIT) as client:
+    with (
+        Cluster(Config(node_id="n1", in_memory=True, bootstrap=True, **addresses, **tls)) as cluster,
+        httpx.Client(verify=context, timeout=WAIT) as client,
+    ):
 
         def times(which: str) -> dict[str, float]:
             text = client.get(f"https://{cluster.ref.addresses()['http']}/metrics").text

@@ -40,7 +40,7 @@ def test_probes_of_a_starting_and_running_and_stopping_node(monkeypatch: pytest.
 
     monkeypatch.setattr(Components, "_open_raft", starting)
     monkeypatch.setattr(Departure, "leave_gracefully", stopping)
-    with Cluster(Config(node_id="n1", bootstrap=True, **FREE)) as node:
+    with Cluster(Config(node_id="n1", in_memory=True, bootstrap=True, **FREE)) as node:
         addr = node.ref.addresses()["mgmt"]
         eventually(lambda: probes(addr)["readyz"] == OK, "the node leads", within=10)
         seen["running"] = probes(addr)
@@ -52,7 +52,7 @@ def test_probes_of_a_starting_and_running_and_stopping_node(monkeypatch: pytest.
 
 
 def test_a_node_without_a_leader_is_alive_but_not_ready() -> None:
-    with Cluster(Config(node_id="n1", **FREE)) as node:
+    with Cluster(Config(node_id="n1", in_memory=True, **FREE)) as node:
         assert probes(node.ref.addresses()["mgmt"]) == {"healthz": OK, "livez": OK, "readyz": (503, "no leader is known")}
 
 
@@ -79,7 +79,7 @@ def test_a_failed_node_is_neither_alive_nor_ready_and_says_why(tmp_path, monkeyp
 def test_the_port_for_probes_needs_no_certificate_and_tells_nothing_else(leads: bool) -> None:
     addr = free_address()
     check = [word.replace("17949", addr.rpartition(":")[2]) for word in compose()["services"]["n1"]["healthcheck"]["test"][1:]]
-    with Cluster(Config(node_id="n1", bootstrap=leads, secret=new_secret(), probe_addr=addr, **FREE)):
+    with Cluster(Config(node_id="n1", in_memory=True, bootstrap=leads, secret=new_secret(), probe_addr=addr, **FREE)):
         ready = OK if leads else (503, "not ready; `coterie probe ready` says why")
         eventually(lambda: probes(addr) == {"healthz": (404, "Not Found"), "livez": OK, "readyz": ready})
         assert httpx.get(f"http://{addr}/status", trust_env=False, timeout=20).status_code == 404

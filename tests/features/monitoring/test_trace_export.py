@@ -76,7 +76,7 @@ class Running:
     def __init__(self, *flags: str) -> None:
         self.mgmt = free_address()
         self.program = ForkedNode(
-            *(CLI, "run", "--id", "n1", "--bootstrap", "--raft-addr", "127.0.0.1:0", "--mem-bind", "127.0.0.1:0"),
+            *(CLI, "run", "--id", "n1", "--in-memory", "--bootstrap", "--raft-addr", "127.0.0.1:0", "--mem-bind", "127.0.0.1:0"),
             *("--mgmt-addr", self.mgmt, *flags),
         )
         eventually(self.ready, "the node is ready", within=DEADLINE)

@@ -46,7 +46,7 @@ def wait_for_line(notifications: socket.socket, wanted: str) -> list[str]:
 def test_clusterctl_run_notifies_the_service_manager_when_ready_and_alive_and_stopping(notifications: socket.socket) -> None:
     environment = {"NOTIFY_SOCKET": notifications.getsockname(), "WATCHDOG_USEC": "900000"}
     free = [word for flag in ("--raft-addr", "--mem-bind", "--mgmt-addr") for word in (flag, "127.0.0.1:0")]
-    command = [sys.executable, "-m", "coterie.cli", "run", "--id", "n1", "--bootstrap", *free]
+    command = [sys.executable, "-m", "coterie.cli", "run", "--id", "n1", "--in-memory", "--bootstrap", *free]
     with subprocess.Popen(command, env=os.environ | environment, cwd=ROOT, stderr=subprocess.PIPE, text=True) as node:
         try:
             assert "WATCHDOG=1" not in wait_for_line(notifications, "READY=1")

@@ -59,7 +59,7 @@ def test_requests_end_while_the_node_hangs(directory: Path, services: Callable[.
 @pytest.mark.parametrize("fault", ["hangs", "is down"])
 def test_requests_that_wait_for_the_node_take_limited_memory(directory: Path, fault: str) -> None:
     settings: dict[str, Any] = {"raft_addr": ANY, "mem_bind": ANY, "mgmt_addr": ANY, "data_dir": directory, "request_timeout": 120}
-    with Cluster(node_id="n1", bootstrap=True, max_payload=1024, **settings) as cluster:
+    with Cluster(node_id="n1", in_memory=True, bootstrap=True, max_payload=1024, **settings) as cluster:
         too_large, node = Publish("t", bytes(1 << 20)), running_node(directory)  # so that the node need not store them
         with contextlib.ExitStack() as stack:
             pause_process(node)

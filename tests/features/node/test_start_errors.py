@@ -366,7 +366,7 @@ def test_the_command_reports_an_invalid_option_in_one_line_with_its_name(capfd: 
 def test_the_command_exits_with_2_on_invalid_options() -> None:
     assert "--id" in refused(code=2)
     assert "--tls-enable" in refused("--id", "n1", "--tls-enable", code=2)
-    assert "grpc_addr" in refused("--id", "n1", "--mgmt-addr", "127.0.0.1:65535", code=2)
+    assert "grpc_addr" in refused("--id", "n1", "--in-memory", "--mgmt-addr", "127.0.0.1:65535", code=2)
 
 
 def test_the_start_fails_without_its_certificate_but_may_succeed_later(tmp_path: Path) -> None:

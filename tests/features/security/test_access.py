@@ -181,8 +181,8 @@ class Nodes:
         self.auth_file = directory / "auth"
         self.write_roles("read", "operate", "admin")
         more: dict[str, Any] = {"bootstrap": True, "app_handlers": Failing, **ANYWHERE}
-        self.guarded = Cluster(Config(node_id="n1", auth_file=self.auth_file, **more, **self.files["n1"].config())).start()
-        self.open = Cluster(Config(node_id="n2", **more, **self.files["n2"].config())).start()
+        self.guarded = Cluster(Config(node_id="n1", in_memory=True, auth_file=self.auth_file, **more, **self.files["n1"].config())).start()
+        self.open = Cluster(Config(node_id="n2", in_memory=True, **more, **self.files["n2"].config())).start()
 
     def write_roles(self, *roles: str) -> None:
         lines = [f"{line_of(role, TOKENS[role])}  # of the tests" for role in roles]
@@ -307,7 +307,7 @@ def test_a_node_cannot_act_for_another_node(nodes: Nodes) -> None:
 
 def test_with_auth_file_only_a_certificate_with_a_node_id_acts_as_a_node(nodes: Nodes) -> None:
     """An operator's certificate without node ids still needs a token."""
-    config = Config(node_id="n1", auth_file=nodes.auth_file, tls_verify_ids=False, **ANYWHERE, **nodes.files["n1"].config())
+    config = Config(node_id="n1", in_memory=True, auth_file=nodes.auth_file, tls_verify_ids=False, **ANYWHERE, **nodes.files["n1"].config())
     with Cluster(config) as node:
         for method in ("cluster.v1.Management/Join", "coterie.v1.Node/ReadIndex"):
             assert nodes.grpc(node, "any use", "", method)[0] == "UNAUTHENTICATED"
@@ -433,7 +433,7 @@ def test_only_role_operate_sees_the_reason_in_a_dead_letter_event(tmp_path: Path
 def test_nodes_with_an_auth_file_authenticate_each_other_by_certificate(nodes: Nodes) -> None:
     """A follower asks the leader for the status, and forwards requests to it."""
     gossip = nodes.guarded.ref.addresses()["gossip"]
-    config = Config(node_id="n3", auth_file=nodes.auth_file, seeds_csv=gossip, **ANYWHERE, **nodes.files["n3"].config())
+    config = Config(node_id="n3", in_memory=True, auth_file=nodes.auth_file, seeds_csv=gossip, **ANYWHERE, **nodes.files["n3"].config())
     with Cluster(config) as n3:
         addresses = n3.ref.addresses()
         eventually(lambda: any(member.id == "n3" for member in nodes.guarded.status().members), within=10)
@@ -498,7 +498,7 @@ def test_auth_file_needs_tls_with_a_ca(nodes: Nodes) -> None:
 
 def test_a_node_refuses_to_start_with_an_unusable_auth_file(nodes: Nodes, tmp_path: Path) -> None:
     path = tmp_path / "auth"
-    config = Config(node_id="n1", auth_file=path, **ANYWHERE, **nodes.files["n1"].config())
+    config = Config(node_id="n1", in_memory=True, auth_file=path, **ANYWHERE, **nodes.files["n1"].config())
     refusals: dict[str | None, str] = {None: "cannot be read", "": "contains no token", "read sha256:1": "invalid line 1"}
     for text, reason in refusals.items():
         if text is not None:

@@ -28,7 +28,9 @@ def start() -> Iterator[Start]:
         def begin(name: str, seed: Cluster | None = None, **fields: Any) -> Cluster:
             seeds = seed.ref.addresses()["gossip"] if seed is not None else ""
             addresses = dict.fromkeys(("raft_addr", "mem_bind", "mgmt_addr"), "127.0.0.1:0")
-            return stack.enter_context(Cluster(Config(node_id=name, seeds_csv=seeds, bootstrap=seed is None, **addresses, **fields)))
+            return stack.enter_context(
+                Cluster(Config(node_id=name, in_memory=True, seeds_csv=seeds, bootstrap=seed is None, **addresses, **fields))
+            )
 
         yield begin
 

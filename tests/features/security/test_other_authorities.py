@@ -52,9 +52,9 @@ def pss(salt):
 )
 def test_a_follower_writes(tmp_path, key, ca_key, more):
     first, second = (files(tmp_path, name, key, ca_key, **more).config() | ANY for name in ("n1", "n2"))
-    with Cluster(node_id="n1", bootstrap=True, **first) as n1:
+    with Cluster(node_id="n1", in_memory=True, bootstrap=True, **first) as n1:
         n1.publish("t", b"1")
-        with Cluster(node_id="n2", seeds_csv=n1.ref.addresses()["gossip"], **second) as n2:
+        with Cluster(node_id="n2", in_memory=True, seeds_csv=n1.ref.addresses()["gossip"], **second) as n2:
             n1.join("n2", n2.ref.addresses()["raft"])
             assert n2.publish("t", b"2").seq == 2
 
@@ -73,12 +73,14 @@ def test_a_follower_writes(tmp_path, key, ca_key, more):
 )
 def test_a_node_with_seeds_refuses_what_grpc_cannot_use(tmp_path, key, ca_key, signing, reason):
     with pytest.raises(ConfigError, match=f"tls_cert.*{reason}"):
-        Cluster(node_id="n2", seeds_csv=free_address(), **files(tmp_path, "n2", key, ca_key, **signing).config(), **ANY).start()
+        Cluster(
+            node_id="n2", in_memory=True, seeds_csv=free_address(), **files(tmp_path, "n2", key, ca_key, **signing).config(), **ANY
+        ).start()
 
 
 def test_a_single_node_starts_with_such_a_key_and_warns(tmp_path):
     tls = files(tmp_path, "n1", ed25519.Ed25519PrivateKey.generate(), curve())
-    with Cluster(node_id="n1", bootstrap=True, **tls.config(), **ANY) as node:
+    with Cluster(node_id="n1", in_memory=True, bootstrap=True, **tls.config(), **ANY) as node:
         assert node.publish("t", b"x").seq == 1
         assert any("other nodes can't work with this one" in text and "Ed25519" in text for text in node.status().warnings)
 

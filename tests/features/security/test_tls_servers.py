@@ -271,7 +271,7 @@ def test_an_expiring_certificate_appears_in_the_status_and_the_metrics(tmp_path:
     pair = authority.issue("n1", begins=-90 * HOUR, ends=9 * HOUR)
     files = Files(tmp_path / "n1", authority.pem, pair)
     addresses = dict.fromkeys(("raft_addr", "mem_bind", "mgmt_addr"), "127.0.0.1:0")
-    with Cluster(Config(node_id="n1", bootstrap=True, **addresses, **files.config())) as cluster:
+    with Cluster(Config(node_id="n1", in_memory=True, bootstrap=True, **addresses, **files.config())) as cluster:
         warnings = cluster.status().warnings
         assert [text for text in warnings if text.startswith(f"TLS of n1: the certificate in {files.cert} expires at ")]
         client = Tls(files.settings, "", "client", watch=False)

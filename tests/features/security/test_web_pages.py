@@ -25,7 +25,7 @@ PUBLISH = json.dumps({"topic": "orders", "data": "NDI="})
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[Cluster]:
-    config = Config(node_id="n1", bootstrap=True, mgmt_hosts="cluster.example.com, Other.example.com", **ANYWHERE)
+    config = Config(node_id="n1", in_memory=True, bootstrap=True, mgmt_hosts="cluster.example.com, Other.example.com", **ANYWHERE)
     with Cluster(config) as cluster:
         eventually(lambda: cluster.status().healthy, within=10)
         yield cluster
@@ -120,7 +120,7 @@ def test_over_tls_any_verified_host_is_accepted_and_foreign_origins_are_refused(
     authority = Authority()
     files = Files(tmp_path, authority.pem, authority.issue(names=("127.0.0.1", "localhost", "n1")))
     client = Tls(files.settings, "", "client", watch=False)
-    with Cluster(Config(node_id="n1", bootstrap=True, **ANYWHERE, **files.config())) as cluster:
+    with Cluster(Config(node_id="n1", in_memory=True, bootstrap=True, **ANYWHERE, **files.config())) as cluster:
 
         def status(headers: dict[str, str]) -> int:
             connection = http.client.HTTPSConnection("127.0.0.1", port_of(cluster), timeout=20, context=client.client())

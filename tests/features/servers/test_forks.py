@@ -22,7 +22,7 @@ class Handler(HandlerActor):
         return request
 
 def node(name):
-    return Cluster(Config(node_id=name, bootstrap=True, raft_addr=ANY, mem_bind=ANY, mgmt_addr=ANY), Handler.start())
+    return Cluster(Config(node_id=name, in_memory=True, bootstrap=True, raft_addr=ANY, mem_bind=ANY, mgmt_addr=ANY), Handler.start())
 
 parent = node("parent") if sys.argv[1] == "runs" else None
 if parent is not None:

@@ -159,7 +159,9 @@ def test_a_member_outside_the_quorum_has_the_state_and_can_change_it() -> None:
     with LocalCluster(1, command_snapshot_every=40, retain_records=50) as cluster:
         expected = put_many(cluster["n1"], 200)
         seed = cluster["n1"].ref.addresses()["gossip"]
-        guest = LocalNode(Config(node_id="guest", raft_addr=FREE_PORT, mem_bind=FREE_PORT, mgmt_addr=FREE_PORT, seeds_csv=seed), None)
+        guest = LocalNode(
+            Config(node_id="guest", in_memory=True, raft_addr=FREE_PORT, mem_bind=FREE_PORT, mgmt_addr=FREE_PORT, seeds_csv=seed), None
+        )
         try:
             cluster.wait_until(lambda: numbers(guest) == expected, what="the state on the guest")
             assert isinstance(apply(guest, PutKey("numbers", "from the guest", b"x")), Done)

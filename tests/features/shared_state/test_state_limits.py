@@ -47,7 +47,7 @@ def test_the_backlog_follows_the_setting_of_the_leader():
         assert refused.value.reason == "tasks_full"
 
         ports = {"raft_addr": FREE_PORT, "mem_bind": FREE_PORT, "mgmt_addr": FREE_PORT, "seeds_csv": first.ref.addresses()["gossip"]}
-        with Cluster(node_id="n2", backlog_size="1MiB", isolation="thread", **ports) as second:
+        with Cluster(node_id="n2", in_memory=True, backlog_size="1MiB", isolation="thread", **ports) as second:
             eventually(lambda: len(first.status().members) == 2)
             first.join("n2", timeout=TIMEOUT)
             eventually(lambda: warned(first, "the leader's backlog_size of 2,097,152 bytes, but n2 has 1,048,576"))

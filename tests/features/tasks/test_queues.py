@@ -14,7 +14,7 @@ from tests.support.processes.commands import CLUSTERCTL, Program
 SHOP = """
 from coterie import Cluster
 
-cluster = Cluster(node_id="n1", bootstrap=True, raft_addr="127.0.0.1:0", mem_bind="127.0.0.1:0", mgmt_addr="127.0.0.1:0", queues="mail")
+cluster = Cluster(node_id="n1", in_memory=True, bootstrap=True, raft_addr="127.0.0.1:0", mem_bind="127.0.0.1:0", mgmt_addr="127.0.0.1:0", queues="mail")
 cluster.start()
 
 @cluster.task(queue="mail")

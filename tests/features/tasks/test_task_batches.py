@@ -170,7 +170,7 @@ def test_a_task_waits_for_both_its_batch_and_its_transaction(cluster, note, call
 
 
 def test_a_batch_in_asyncio_leaves_other_coroutines_alone():
-    cluster = AsyncCluster(node_id="n1", bootstrap=True, **PORTS, **PATIENT)
+    cluster = AsyncCluster(node_id="n1", in_memory=True, bootstrap=True, **PORTS, **PATIENT)
     calls = []
 
     @cluster.task

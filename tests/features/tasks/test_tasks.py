@@ -193,7 +193,7 @@ def test_current_run_outside_of_a_task_says_so():
 
 def test_coroutines_run_on_the_loop_of_the_application():
     async def main():
-        cluster = AsyncCluster(node_id="n1", bootstrap=True, **PORTS)
+        cluster = AsyncCluster(node_id="n1", in_memory=True, bootstrap=True, **PORTS)
 
         @cluster.task(concurrency=8)
         async def double(number: int) -> int:

@@ -289,7 +289,7 @@ def test_a_node_that_a_request_has_started_in_memory_ends_with_the_block() -> No
 def test_a_cluster_object_that_uses_its_real_node_is_not_tested() -> None:
     settings: Any = dict.fromkeys(("raft_addr", "mem_bind", "mgmt_addr"), "127.0.0.1:0")
     with (
-        Cluster(node_id="n1", bootstrap=True, **settings) as cluster,
+        Cluster(node_id="n1", in_memory=True, bootstrap=True, **settings) as cluster,
         pytest.raises(RuntimeError, match="n1 is running already; stop it"),
         in_memory(cluster),
     ):

@@ -74,7 +74,7 @@ def test_a_handler_that_waits_for_its_own_acknowledgement_gets_an_error_that_say
 
 
 def test_async_publish_with_acks_all_waits_for_the_handler() -> None:
-    config = Config(node_id="n1", bootstrap=True, **dict.fromkeys(("raft_addr", "mem_bind", "mgmt_addr"), "127.0.0.1:0"))
+    config = Config(node_id="n1", in_memory=True, bootstrap=True, **dict.fromkeys(("raft_addr", "mem_bind", "mgmt_addr"), "127.0.0.1:0"))
     handled: list[bytes] = []
 
     class Recording(HandlerActor):

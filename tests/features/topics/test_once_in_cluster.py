@@ -55,7 +55,7 @@ def test_a_function_can_begin_with_the_oldest_record(cluster):
 
 @pytest.mark.long
 def test_a_node_that_gets_the_function_later_continues_where_the_cluster_is(cluster):
-    seen, first = [], Cluster(node_id="w", seeds_csv=cluster["n1"].ref.addresses()["gossip"], **PORTS)
+    seen, first = [], Cluster(node_id="w", in_memory=True, seeds_csv=cluster["n1"].ref.addresses()["gossip"], **PORTS)
 
     def handle(number: int) -> None:
         seen.append(number)
@@ -168,7 +168,7 @@ def test_hosts_that_stop_die_and_return_repeat_nothing(tmp_path, monkeypatch):
 
 
 def test_records_beyond_the_retention_are_reported():
-    seen, settings = [], {"node_id": "n1", "bootstrap": True, "isolation": "thread", "retain_records": 2, **PORTS}
+    seen, settings = [], {"node_id": "n1", "in_memory": True, "bootstrap": True, "retain_records": 2, **PORTS}
     with Cluster(**settings) as alone:
         name = "coterie.on/gap"
         alone.ref.ask(move_request(name, 0, {}))  # as by a host that has never returned
@@ -185,7 +185,7 @@ def test_records_beyond_the_retention_are_reported():
 
 def test_an_async_cluster_runs_it_on_its_loop_unless_it_is_no_worker():
     async def main(worker):
-        cluster, loops = AsyncCluster(node_id="n1", bootstrap=True, worker=worker, **PORTS), []
+        cluster, loops = AsyncCluster(node_id="n1", in_memory=True, bootstrap=True, worker=worker, **PORTS), []
 
         @cluster.on("a", each="cluster", name="handle on a")
         async def handle(number: int) -> None:

@@ -65,7 +65,7 @@ def test_a_publish_during_the_start_of_a_node_succeeds():
 
 def test_a_first_node_that_was_not_told_to_form_a_cluster_says_so():
     address = "127.0.0.1:0"
-    with Cluster(node_id="n1", raft_addr=address, mem_bind=address, mgmt_addr=address) as cluster:
+    with Cluster(node_id="n1", in_memory=True, raft_addr=address, mem_bind=address, mgmt_addr=address) as cluster:
         for call in (cluster.publish, cluster.write):
             with pytest.raises(NoQuorum, match="this node is in no quorum: start the first node with bootstrap=True, or join this one"):
                 call("orders", b"1", timeout=0.3)

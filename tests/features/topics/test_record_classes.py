@@ -24,7 +24,15 @@ from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.usefixtures("forked_nodes")
 T = TypeVar("T")
-SETTINGS: dict[str, Any] = {"node_id": "n1", "bootstrap": True, "raft_addr": ANY, "mem_bind": ANY, "mgmt_addr": ANY, "max_payload": 1024}
+SETTINGS: dict[str, Any] = {
+    "node_id": "n1",
+    "in_memory": True,
+    "bootstrap": True,
+    "raft_addr": ANY,
+    "mem_bind": ANY,
+    "mgmt_addr": ANY,
+    "max_payload": 1024,
+}
 
 
 @dataclass

@@ -35,9 +35,17 @@ def test_a_node_without_a_setting_uses_the_stored_one_until_a_value_is_given(tmp
 
 def test_the_setting_of_a_follower_reaches_the_other_nodes():
     first = free_addresses()
-    with Cluster(node_id="n1", bootstrap=True, auto_join=True, min_voters=2, **first) as leader:
+    with Cluster(node_id="n1", in_memory=True, bootstrap=True, auto_join=True, min_voters=2, **first) as leader:
         leader.publish("audit", b"entry")
-        with Cluster(node_id="n2", seeds_csv=first["mem_bind"], auto_join=True, min_voters=2, retain_records=500_000, **free_addresses()):
+        with Cluster(
+            node_id="n2",
+            in_memory=True,
+            seeds_csv=first["mem_bind"],
+            auto_join=True,
+            min_voters=2,
+            retain_records=500_000,
+            **free_addresses(),
+        ):
             eventually(lambda: retention(leader, "audit").records == 500_000)
 
 

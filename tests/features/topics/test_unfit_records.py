@@ -16,7 +16,15 @@ from tests.support.processes.services import ANY
 from tests.support.waiting import eventually
 
 WAIT = 20
-SETTINGS: dict[str, Any] = {"node_id": "n1", "bootstrap": True, "raft_addr": ANY, "mem_bind": ANY, "mgmt_addr": ANY, "repl_retry": 0.05}
+SETTINGS: dict[str, Any] = {
+    "node_id": "n1",
+    "in_memory": True,
+    "bootstrap": True,
+    "raft_addr": ANY,
+    "mem_bind": ANY,
+    "mgmt_addr": ANY,
+    "repl_retry": 0.05,
+}
 
 
 @dataclass

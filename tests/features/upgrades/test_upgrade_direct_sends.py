@@ -15,7 +15,7 @@ from tests.features.upgrades import with_rows
 from tests.features.upgrades.hosts import HOSTS, WAIT, Hosts
 from tests.features.upgrades.with_rows import Counter
 from tests.support.processes.commands import ROOT
-from tests.support.processes.programs import PATIENCE, SETTINGS, output_of, printed_in, running
+from tests.support.processes.programs import ON_DISK, PATIENCE, output_of, printed_in, running
 from tests.support.releases import COMMITS, PREVIOUS, checkout
 from tests.support.waiting import eventually
 
@@ -26,7 +26,7 @@ import signal
 import coterie
 from coterie import Cluster, ClusterActor, HandlerFailed
 
-cluster = Cluster({SETTINGS}, data_dir=DATA)
+cluster = Cluster({ON_DISK}, data_dir=DATA)
 cluster.start()
 """
 HOST = """

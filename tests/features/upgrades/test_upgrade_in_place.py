@@ -14,7 +14,7 @@ import pytest
 
 from coterie import __version__
 from tests.support.processes.commands import ROOT
-from tests.support.processes.services import ALONE
+from tests.support.processes.services import ALONE_ON_DISK
 from tests.support.releases import COMMITS, PREVIOUS, checkout
 from tests.support.waiting import eventually
 
@@ -44,7 +44,7 @@ if __name__ == "__main__":
 def test_a_worker_of_the_previous_release_runs_tasks_in_children_of_this_version(tmp_path: Path) -> None:
     checkout(COMMITS[PREVIOUS], tmp_path)
     (tmp_path / "program.py").write_text(PROGRAM)
-    command = [sys.executable, "program.py", str(ROOT / "coterie"), json.dumps(ALONE)]
+    command = [sys.executable, "program.py", str(ROOT / "coterie"), json.dumps(ALONE_ON_DISK)]
     ran = subprocess.run(
         command,
         cwd=tmp_path,
@@ -97,7 +97,7 @@ def test_a_node_of_the_previous_release_checks_and_backs_up_its_files_and_stops_
         return json.loads(file.read_text()).get("finished", 0.0) if file.exists() else 0.0
 
     checkout(COMMITS[PREVIOUS], tmp_path)
-    program = [sys.executable, "-c", SERVICE, json.dumps(ALONE)]
+    program = [sys.executable, "-c", SERVICE, json.dumps(ALONE_ON_DISK)]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     with (tmp_path / "service.stderr").open("w") as errors, subprocess.Popen(program, cwd=tmp_path, stderr=errors, **pipes) as service:
         assert add(5) == [PREVIOUS, "5"]

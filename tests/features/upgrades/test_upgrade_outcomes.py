@@ -13,7 +13,7 @@ from tests.features.upgrades.relay_race import LEGS, RUNNERS, Ledger, register
 from tests.support.ports import free_address
 from tests.support.processes.nodes import node_of
 from tests.support.processes.programs import printed_in, running
-from tests.support.processes.services import ALONE
+from tests.support.processes.services import ALONE_ON_DISK
 from tests.support.releases import COMMITS, checkout
 from tests.support.waiting import eventually
 
@@ -24,7 +24,7 @@ WAIT = 60
 @pytest.mark.parametrize("release", ["0.7.0", "0.8.0", "0.9.0", "0.10.0"])
 def test_half_done_calls_repeat_no_ask_and_no_step(tmp_path: Path, release: str) -> None:
     old = checkout(COMMITS[release], tmp_path / "old")
-    settings = ALONE | {"raft_addr": free_address(), "data_dir": str(tmp_path / "data"), "request_timeout": WAIT}
+    settings = ALONE_ON_DISK | {"raft_addr": free_address(), "data_dir": str(tmp_path / "data"), "request_timeout": WAIT}
     program = shutil.copy(relay_race.__file__, tmp_path)
     with running(tmp_path, sys.executable, program, json.dumps(settings), str(tmp_path / "mails"), PYTHONPATH=str(old)):
         eventually(lambda: "all wait at the gate" in printed_in(tmp_path), within=WAIT)

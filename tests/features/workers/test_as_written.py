@@ -79,7 +79,7 @@ def test_an_enum_means_its_text(cluster):
 
 
 def test_an_enum_means_its_text_in_a_thread_too():
-    with Cluster(node_id="n1", bootstrap=True, mgmt_addr="127.0.0.1:0", **ANY_PORT) as cluster:
+    with Cluster(node_id="n1", in_memory=True, bootstrap=True, mgmt_addr="127.0.0.1:0", **ANY_PORT) as cluster:
         check_names(cluster)
 
 
@@ -246,7 +246,7 @@ def test_a_callback_may_be_async():
     async def note(leader):
         leaders.put(leader.id)
 
-    with Cluster(node_id="n1", bootstrap=True, mgmt_addr="127.0.0.1:0", on_leader_change=note, **ANY_PORT):
+    with Cluster(node_id="n1", in_memory=True, bootstrap=True, mgmt_addr="127.0.0.1:0", on_leader_change=note, **ANY_PORT):
         eventually(lambda: leaders.get(timeout=WAIT) == "n1")
 
 

@@ -12,7 +12,9 @@ import pytest
 from coterie import Cluster, Config, ConfigError, cli
 from tests.support.processes.commands import CLUSTERCTL, Program
 
-SETTINGS = "node_id='n1', bootstrap=True, worker=False, raft_addr='127.0.0.1:0', mem_bind='127.0.0.1:0', mgmt_addr='127.0.0.1:0'"
+SETTINGS = (
+    "node_id='n1', in_memory=True, bootstrap=True, worker=False, raft_addr='127.0.0.1:0', mem_bind='127.0.0.1:0', mgmt_addr='127.0.0.1:0'"
+)
 
 BLOCKING = f"""
 import multiprocessing, time

@@ -14,7 +14,9 @@ from tests.support.processes.nodes import node_of
 
 PATIENCE = 60
 STREAMS = ("stderr", "stdout")
-SETTINGS = 'node_id="n1", bootstrap=True, raft_addr="127.0.0.1:0", mem_bind="127.0.0.1:0", mgmt_addr="127.0.0.1:0", request_timeout=30'
+# Earlier releases know these settings too. A node that has them also needs a `data_dir`.
+ON_DISK = 'node_id="n1", bootstrap=True, raft_addr="127.0.0.1:0", mem_bind="127.0.0.1:0", mgmt_addr="127.0.0.1:0", request_timeout=30'
+SETTINGS = f"{ON_DISK}, in_memory=True"
 
 
 @contextlib.contextmanager

@@ -21,7 +21,9 @@ from tests.support.processes.scripts import start_script
 from tests.support.waiting import eventually
 
 ANY = "127.0.0.1:0"
-ALONE = {"node_id": "n1", "bootstrap": True, "raft_addr": ANY, "mem_bind": ANY, "mgmt_addr": ANY, "grpc_addr": ANY}
+# Earlier releases know these settings too. A node that has them also needs a `data_dir`.
+ALONE_ON_DISK = {"node_id": "n1", "bootstrap": True, "raft_addr": ANY, "mem_bind": ANY, "mgmt_addr": ANY, "grpc_addr": ANY}
+ALONE = ALONE_ON_DISK | {"in_memory": True}
 
 
 SERVICE = '''

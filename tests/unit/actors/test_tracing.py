@@ -101,7 +101,7 @@ class TracedNode:
         anywhere = dict.fromkeys(("raft_addr", "mem_bind", "mgmt_addr"), "127.0.0.1:0")
         ref = Handler.start()
         self.handler: Handler = actor_of(ref)
-        self.cluster = Cluster(Config(node_id="n1", bootstrap=True, **{**anywhere, **config}), ref).start()
+        self.cluster = Cluster(Config(node_id="n1", in_memory=True, bootstrap=True, **{**anywhere, **config}), ref).start()
         self.stop = lambda: (self.cluster.stop(), ref.stop())
 
     def delivered(self, count: int) -> list[Any]:
@@ -450,7 +450,7 @@ def test_record_of_another_trace_than_its_entry_links_the_apply_span(traces: Tra
 def test_awaited_publish_belongs_to_the_trace_of_its_task(traces: Traces) -> None:
     async def publish() -> None:
         anywhere = dict.fromkeys(("raft_addr", "mem_bind", "mgmt_addr"), "127.0.0.1:0")
-        async with AsyncCluster(Config(node_id="n1", bootstrap=True, **anywhere)) as cluster:
+        async with AsyncCluster(Config(node_id="n1", in_memory=True, bootstrap=True, **anywhere)) as cluster:
 
             async def one(name: str) -> None:
                 with traces.provider.get_tracer("app").start_as_current_span(f"asking {name}"):

@@ -78,7 +78,9 @@ def test_failed_node_does_not_spin(monkeypatch):
 
     It must not wake the supervisor in a loop.
     """
-    node = ClusterSupervisor.start(Config(node_id="n1", bootstrap=True, auto_join=True, raft_addr=ANY, mem_bind=ANY, mgmt_addr=ANY))
+    node = ClusterSupervisor.start(
+        Config(node_id="n1", in_memory=True, bootstrap=True, auto_join=True, raft_addr=ANY, mem_bind=ANY, mgmt_addr=ANY)
+    )
     try:
         node.ask(Publish("t", b"1"))
         supervisor = actor_of(node)

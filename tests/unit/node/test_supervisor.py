@@ -47,7 +47,7 @@ class Plain(pykka.ThreadingActor):
 
 
 def config(**more):
-    return Config(node_id="n1", bootstrap=True, raft_addr=ANY, mem_bind=ANY, mgmt_addr=ANY, **more)
+    return Config(node_id="n1", in_memory=True, bootstrap=True, raft_addr=ANY, mem_bind=ANY, mgmt_addr=ANY, **more)
 
 
 @pytest.fixture(scope="module")

@@ -157,7 +157,14 @@ def test_raft_command_works_with_a_running_cluster(clusterctl: Any) -> None:
         assert {server["ID"] for server in document["Servers"]} == {"n1", "n2", "n3"}
         assert {server["State"] for server in document["Servers"]} <= {"leader", "replicate", "probe"} and code == 0
         member = LocalNode(
-            Config(node_id="m", raft_addr=FREE_PORT, mem_bind=FREE_PORT, mgmt_addr=FREE_PORT, seeds_csv=follower.ref.addresses()["gossip"]),
+            Config(
+                node_id="m",
+                in_memory=True,
+                raft_addr=FREE_PORT,
+                mem_bind=FREE_PORT,
+                mgmt_addr=FREE_PORT,
+                seeds_csv=follower.ref.addresses()["gossip"],
+            ),
             None,
         )
         try:
