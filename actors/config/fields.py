@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import attrs
 
-from coterie.actors.config.archive import KEY_LENGTH, parse_archive
+from coterie.actors.config.archive import KEY_LENGTH, NO_KEY, parse_archive
 from coterie.actors.config.hosts import parse_hosts
 from coterie.actors.errors import ConfigError
 from coterie.actors.host_process.imports import IMPORTING
@@ -480,8 +480,8 @@ def archive(_: object, field: attrs.Attribute[Any], value: object) -> None:
 
 
 def archive_key(_: object, field: attrs.Attribute[Any], value: object) -> None:
-    if not isinstance(value, str) or 0 < len(value) < KEY_LENGTH:
-        raise ConfigError(field.name, HIDDEN, f"must have at least {KEY_LENGTH} characters; `coterie secret` makes one")
+    if not isinstance(value, str) or (0 < len(value) < KEY_LENGTH and value != NO_KEY):
+        raise ConfigError(field.name, HIDDEN, f"must have at least {KEY_LENGTH} characters, or be {NO_KEY}; `coterie secret` makes a key")
 
 
 def secret_path(_: object, field: attrs.Attribute[Any], value: object) -> None:
@@ -491,4 +491,8 @@ def secret_path(_: object, field: attrs.Attribute[Any], value: object) -> None:
             parse_secrets(value)
         except SecretError:
             return
-        raise ConfigError(field.name, HIDDEN, "looks like a secret, not like a path; give it as secret, or begin the path with ./")
+        raise ConfigError(
+            field.name,
+            HIDDEN,
+            f"looks like a secret, not like a path; give it as {field.name.removesuffix('_file')}, or begin the path with ./",
+        )

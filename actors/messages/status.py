@@ -416,6 +416,7 @@ class ArchiveStatus:
         why: What keeps the archive from catching up, or "".
         base_at: When the latest base was taken, in seconds since 1970. None if no base is known.
         other_lineages: Those from before a restore, and those of other clusters. Only a command deletes them.
+        encrypted: Whether `archive_key` encrypts the lineage. None until the leader has read the archive, or if it doesn't say.
     """
 
     url: str
@@ -424,6 +425,7 @@ class ArchiveStatus:
     why: str = ""
     base_at: float | None = None
     other_lineages: tuple[str, ...] = ()
+    encrypted: bool | None = None
 
 
 @attrs.define(frozen=True)

@@ -10,7 +10,7 @@ import os
 import time
 from collections.abc import Iterator
 from datetime import datetime
-from typing import IO, TYPE_CHECKING, Final
+from typing import IO, TYPE_CHECKING, Any, Final
 
 import click
 
@@ -49,13 +49,25 @@ def _as_command_errors() -> Iterator[None]:
 
 
 def _open(url: str, name: str | None) -> Lineage:
-    from coterie.actors.config.fields import to_text
     from coterie.node.archive.lineage import Lineage
     from coterie.node.archive.reading import choose
     from coterie.node.archive.stores import open_store
 
     store = open_store(url)
-    return Lineage(store, choose(store, name), to_text(os.environ.get("COTERIE_ARCHIVE_KEY", "")))
+    return Lineage(store, choose(store, name), _key(url))
+
+
+def _key(url: str) -> str:
+    """Return the key that a node with this process's variables would use, or ""."""
+    from coterie.actors.config import Config, environment
+    from coterie.actors.config.archive import KEY_SETTINGS
+    from coterie.actors.errors import ConfigError
+
+    given: dict[str, Any] = environment.read_variables(os.environ, KEY_SETTINGS)
+    try:
+        return Config(node_id="reader", data_dir=os.curdir, archive=url, **given).read_archive_key()
+    except ConfigError as error:
+        raise CommandError(str(ConfigError(environment.variable(error.field), error.value, error.remedy))) from None
 
 
 def parse_moment(text: str) -> int:

@@ -297,7 +297,11 @@ SETTINGS: Final = combine(
         callback=_refuse_dash,
     ),
     switch("in-memory", "Start without --data, for a test. The node loses all its state when it stops."),
-    flag("archive", "Archive of the cluster: s3://bucket/path or file:///path. Only COTERIE_ARCHIVE_KEY sets its key.", metavar="URL"),
+    flag(
+        "archive",
+        "Archive of the cluster: s3://bucket/path or file:///path. COTERIE_ARCHIVE_KEY or COTERIE_ARCHIVE_KEY_FILE sets its key.",
+        metavar="URL",
+    ),
     flag("archive-interval", "Time between two uploads to the archive.", show_default="1s", metavar="DURATION"),
     flag("archive-keep", "How far back a restore from the archive can go.", show_default="604800s", metavar="DURATION"),
     flag("backlog-size", "Bytes of all tasks that wait or run. The leader's value applies. Default: 2GiB.", metavar="SIZE"),

@@ -506,7 +506,7 @@ def restore(
     """Create a new cluster's data from a backup or an archive.
 
     The new cluster has the records of the old cluster, and continues its sequence numbers. DATA_DIR must be new or empty.
-    FILE may be a pipe, or - for standard input. An encrypted archive needs COTERIE_ARCHIVE_KEY.
+    FILE may be a pipe, or - for standard input. An encrypted archive needs COTERIE_ARCHIVE_KEY or COTERIE_ARCHIVE_KEY_FILE.
     A replica with --hosts needs no further flags. Start it before the other replicas.
     With --peers, restore the same backup on each server. Otherwise, let the other nodes join this node.
     Lists the runs of jobs and the tasks that the new cluster will carry out, although the old one may have done so.

@@ -64,7 +64,7 @@ FIELDS: Final = {flag: field for field, flag in FLAGS.items()}
 # The settings of a node that only a variable sets. click reads the variables of the flags.
 WITHOUT_FLAG: Final = frozenset(SETTINGS) - LOCAL - {FIELDS.get(flag, flag) for flag in SETTING_NAMES}
 # If one of these files is invalid, the operator can replace it without changing the configuration.
-FILES: Final = {"tls_ca", "tls_cert", "tls_key", "auth_file", "secret_file"}
+FILES: Final = {"tls_ca", "tls_cert", "tls_key", "auth_file", "secret_file", "archive_key_file"}
 # Fields that error messages mention. We replace them with the names of the flags.
 FIELDS_IN_TEXTS: Final = {*FIELDS.values(), *TLS_NAMES, "tls_verify_ids", "gossip_key", "insecure_network", "file_path", "file_env"}
 
@@ -77,6 +77,7 @@ def configuration(given: Mapping[str, Any]) -> Config:
     """
     variables = environment.read_variables(os.environ, WITHOUT_FLAG)
     settings: dict[str, Any] = {field: text for field, text in variables.items() if trimmed(text)}
+    settings |= environment.empty_archive_key(variables)
     settings |= {FIELDS.get(flag, flag): value for flag, value in given.items()}
     try:
         if settings.get("hosts"):

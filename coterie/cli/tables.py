@@ -86,7 +86,8 @@ def status_view(document: Document) -> RenderableType:
 
 def _archive_lines(archive: Document) -> list[Text]:
     why = archive["Why"]
-    lines = [Text(f"archive: {archive['Behind']:,.0f} s behind" + (f"; {named(why)}" if why else ""), "yellow" if why else "")]
+    encryption = {True: "encrypted, ", False: "not encrypted, ", None: ""}[archive.get("Encrypted")]
+    lines = [Text(f"archive: {encryption}{archive['Behind']:,.0f} s behind" + (f"; {named(why)}" if why else ""), "yellow" if why else "")]
     if lineages := archive["OtherLineages"]:
         command = f"{program()} archive delete {shlex.quote(archive['URL'])} LINEAGE"
         lines.append(Text(f"other lineages in the archive: {', '.join(lineages)}; each stays until you run {command}"))

@@ -440,7 +440,8 @@ function showArchive(archive) {
   $("archive-part").hidden = !archive
   if (!archive) return
   const others = archive.OtherLineages.length ? ` Other lineages, which stay until you delete them: ${list(archive.OtherLineages)}.` : null
-  update($("archive"), code(archive.URL), ` is ${ago(archive.Behind)} behind`, archive.Why ? [": ", make("span.warn", null, archive.Why)] : null, ".", others)
+  const encryption = archive.Encrypted == null ? "" : archive.Encrypted ? "encrypted, and " : "not encrypted, and "
+  update($("archive"), code(archive.URL), ` is ${encryption}${ago(archive.Behind)} behind`, archive.Why ? [": ", make("span.warn", null, archive.Why)] : null, ".", others)
 }
 
 function showBroadcasts(nodes) {  // only once they are in use

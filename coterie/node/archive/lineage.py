@@ -108,7 +108,7 @@ class Lineage:
     """The objects of one history. All methods raise ArchiveError. Thread-safe.
 
     Args:
-        key: The setting `archive_key`.
+        key: The result of `Config.read_archive_key`.
     """
 
     def __init__(self, store: Store, name: str, key: str) -> None:
@@ -199,7 +199,9 @@ class Lineage:
             if form == ENCRYPTED:
                 raise CannotOpen(f"the object {name} is encrypted; set COTERIE_ARCHIVE_KEY")
         elif form == PLAIN:
-            raise CannotOpen(f"the object {name} is not encrypted, so anybody may have written it; to trust it, unset COTERIE_ARCHIVE_KEY")
+            raise CannotOpen(
+                f"the object {name} is not encrypted, so anybody may have written it; to trust it, set COTERIE_ARCHIVE_KEY=none"
+            )
         else:
             try:
                 body = self._cipher.decrypt(body[:NONCE], body[NONCE:], stem.encode())

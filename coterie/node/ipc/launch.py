@@ -52,7 +52,18 @@ _DEFAULTS: Final = {field.name: field.default for field in attrs.fields(Config)}
 # `ps e` would show the secret and the archive's key.
 # The others would be read again, even where a keyword or a flag has replaced an invalid one.
 _WITHHELD: Final = frozenset(f"COTERIE_{name.upper()}" for name in ("secret", "archive_key", *WORKER_DEFAULTS))
-_PATHS: Final = ("data_dir", "repl_buffer_dir", "file_path", "tls_ca", "tls_cert", "tls_key", "auth_file", "secret_file", "token_file")
+_PATHS: Final = (
+    "data_dir",
+    "repl_buffer_dir",
+    "file_path",
+    "tls_ca",
+    "tls_cert",
+    "tls_key",
+    "auth_file",
+    "secret_file",
+    "token_file",
+    "archive_key_file",
+)
 
 # `ps` shows this code, so the node's name comes first. `main` answers on standard output.
 # The pipe becomes standard output only just before `main`, because `sitecustomize` and `.pth` files may print there.

@@ -57,6 +57,7 @@ def test_a_follower_shows_the_archive_of_its_leader(cluster: LocalCluster, archi
     for status in (leader.status(), follower.status(), parse_status(document)):
         assert status.archive is not None
         assert (status.archive.url, status.archive.lineage, status.archive.other_lineages) == (archive.as_uri(), lineage, (OLD,))
+        assert status.archive.encrypted is False
     assert follower.status(local=True).archive is None
     assert warned(follower, "has the archive") == []
     eventually(lambda: f"\n{BEHIND} " in fetch(f"http://{address(leader)}/metrics")[1])
@@ -72,6 +73,7 @@ def test_the_command_says_why_the_archive_is_behind(cluster: LocalCluster, archi
     eventually(lambda: (shown := cluster["n2"].status().archive) and shown.why)
     monkeypatch.setenv("COLUMNS", "500")
     printed = clusterctl("status", "--addr", address(cluster["n2"]), "--output", "table").stdout
+    assert "archive: not encrypted, " in printed
     assert f" s behind; {archive.as_uri()}: there is no such directory" in printed
     assert f"other lineages in the archive: {OLD}; each stays until you run" in printed
 

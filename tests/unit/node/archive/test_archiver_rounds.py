@@ -16,7 +16,7 @@ from coterie.actors.raft.messages import GetRaftReport, ReadIndex
 from coterie.actors.runtime.futures import succeeded
 from coterie.node.archive import archiver, reading, writer
 from coterie.node.archive.archiver import EARLY, FRESH, GRACE, TICK, UNREAD, Archiver
-from coterie.node.archive.lineage import Lineage, lineages, new_name, origin_of
+from coterie.node.archive.lineage import ENCRYPTED, Lineage, lineages, new_name, origin_of
 from coterie.node.archive.reports import archive_meta, mismatch_warnings
 from coterie.node.archive.stores import ArchiveError, Unreadable
 from coterie.node.warnings import RECENT
@@ -149,7 +149,7 @@ class Node:
 
     def start(self, entries=2, seconds=5, **settings):
         self.append(entries)
-        config = Config(node_id="n1", data_dir=self._folder, archive=URL, **settings)
+        config = Config(node_id="n1", data_dir=self._folder, **{"archive": URL} | settings)
         self.archiver = Archiver(config, self.log, self, self, lambda: self, lambda: self.cluster)
         self.archiver.start()
         self.run(seconds)
@@ -199,12 +199,14 @@ def node(tmp_path, monkeypatch):
 
 def test_a_new_leader_takes_one_base_and_then_uploads_once_in_each_interval(node):
     node.start(seconds=0, archive_interval=2)
-    assert node.status == ArchiveStatus(URL, behind=0, lineage=lineages(node.store)[0], why="the leader has not looked at the objects yet")
+    assert node.status == ArchiveStatus(
+        URL, behind=0, lineage=lineages(node.store)[0], encrypted=False, why="the leader has not looked at the objects yet"
+    )
     for _ in range(9):
         node.run(1)
         node.append()
     assert node.store.pauses("put " + node.status.lineage + "/log/") == [2] * 4
-    assert node.status == ArchiveStatus(URL, lineages(node.store)[0], 1, "", EPOCH + node.backups[0], ())
+    assert node.status == ArchiveStatus(URL, lineages(node.store)[0], 1, "", EPOCH + node.backups[0], (), False)
     assert (len(node.backups), node.restorable, node.warnings) == (1, 9, {})
 
 
@@ -394,7 +396,7 @@ def obstacle_of(node, **settings):
     node.leads = False
     node.start(entries=0, **settings)
     assert node.store.requests == []
-    assert node.archiver.founding_obstacle() == f"this node reads {URL} before it founds a cluster"
+    assert node.archiver.founding_obstacle() == f"this node reads {settings.get('archive', URL)} before it founds a cluster"
     node.run(TICK)
     return node.archiver.founding_obstacle()
 
@@ -419,6 +421,34 @@ def test_an_archive_with_data_names_the_command_that_restores_it(node, replicas)
     assert f"`coterie restore {URL} " in obstacle and " --id n1 --raft-addr " in obstacle
     assert obstacle.endswith(f"`coterie archive delete {URL} {names[2]}`")
     assert ("on only one replica" in obstacle) == (replicas > 1)
+
+
+# -- the key of a bucket ----------------------------------------------------------------------------------------------------------------
+
+BUCKET = "s3://shop/coterie"  # `Node` replaces the store, so no request is sent.
+
+
+def test_a_new_bucket_without_a_key_allows_no_founding(node):
+    assert "COTERIE_ARCHIVE_KEY=none" in obstacle_of(node, archive=BUCKET)
+
+
+def test_a_running_cluster_uploads_nothing_to_a_new_bucket_without_a_key(node):
+    node.start(archive=BUCKET)
+    assert (dict(node.store), node.status.encrypted) == ({}, None)
+    assert "COTERIE_ARCHIVE_KEY=none" in node.warnings["archive_behind"]
+
+
+@pytest.mark.parametrize(("key", "encrypted"), [("none", False), ("sesame-" * 5, True)])
+def test_the_status_says_whether_a_bucket_is_encrypted(node, key, encrypted):
+    node.start(archive=BUCKET, archive_key=key)
+    assert (node.status.encrypted, node.warnings) == (encrypted, {})
+    assert {data.startswith(ENCRYPTED) for data in node.store.values()} == {encrypted}
+
+
+def test_an_existing_bucket_continues_without_a_key(node):
+    node.store[f"{new_name('0000000a')}/log"] = b""
+    node.start(archive=BUCKET)
+    assert (node.restorable, node.status.encrypted) == (2, False)
 
 
 # -- replicas with another setting ------------------------------------------------------------------------------------------------------
