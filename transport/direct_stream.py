@@ -41,7 +41,9 @@ class DirectStream:
         on_message: Callable[[bytes], object],
         on_closed: Callable[[list[bytes] | None], object],
         tls: Tls | None = None,
+        owner_only: bool = False,
     ) -> None:
+        self._owner_only = owner_only
         self._address, self._greeting, self._on_message, self._on_closed, self._tls = address, greeting, on_message, on_closed, tls
         self._name = f"{greeting.caller}/direct"
         self._lock = threading.Lock()
@@ -88,7 +90,7 @@ class DirectStream:
 
     def _run(self) -> None:
         try:
-            with dial(parse_address(self._address), DIAL_TIMEOUT, self._dialling) as sock:
+            with dial(parse_address(self._address), DIAL_TIMEOUT, self._dialling, owner_only=self._owner_only) as sock:
                 out = OutStream(sock, self._name)
                 try:
                     self._read(sock, out)

@@ -25,6 +25,10 @@ class DialError(OSError):
     """The peer cannot be reached, or does not answer as expected."""
 
 
+class OtherUser(DialError):
+    """The server belongs to another user of this machine."""
+
+
 class StreamError(OSError):
     """A gossip stream was opened, but no valid answer arrived."""
 

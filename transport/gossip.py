@@ -25,9 +25,10 @@ from coterie.transport.addresses import Address, advertised, format_address, hos
 from coterie.transport.background import NodeThread
 from coterie.transport.budget import Budget, Meter
 from coterie.transport.connection_limit import Accepted, ConnectionThreads, allowed_connections
-from coterie.transport.errors import BindError, StreamError
+from coterie.transport.errors import BindError, OtherUser, StreamError
 from coterie.transport.limits import LOG, Complaints, Counters, seconds_left
 from coterie.transport.listener import Listener, bind_socket
+from coterie.transport.local_users import admits
 from coterie.transport.stream import dial, tune
 
 STREAM_TIMEOUT: Final = 10.0
@@ -59,6 +60,7 @@ class GossipTransport:
         on_stream(message, source): Called for each request on a stream. Returns the answer, or None for no answer. The answer to a
             PushPull is this node's state.
         on_push_pull(message, source): Called with the other node's state, to merge it. As in Go nodes, we call it after sending the answer.
+        owner_only: Whether to refuse streams from and to the other users of this machine. Datagrams have no user.
 
     Raises:
         AddressError, BindError.
@@ -76,7 +78,9 @@ class GossipTransport:
         name: str = "gossip",
         stream_timeout: float = STREAM_TIMEOUT,
         max_streams: int = MAX_STREAMS,
+        owner_only: bool = False,
     ) -> None:
+        self._owner_only = owner_only
         self._security = security
         self._on_packet = on_packet
         self._on_stream = on_stream
@@ -236,7 +240,11 @@ class GossipTransport:
     def _ask(self, ip: str, port: int, message: StreamMessage, timeout: float) -> StreamMessage:
         deadline = time.monotonic() + timeout
         request = encode_stream(message, self._security)
-        sock = dial(Address(ip, port), timeout)
+        try:
+            sock = dial(Address(ip, port), timeout, owner_only=self._owner_only)
+        except OtherUser as error:
+            self._complain("servers of other users", format_address(ip, port), error)
+            raise
         try:
             sock.settimeout(seconds_left(deadline))
             sock.sendall(request)
@@ -258,7 +266,7 @@ class GossipTransport:
     # Incoming streams
 
     def _adopt(self, sock: socket.socket, peer: str) -> None:
-        if self.budget.owed(host_of(peer)):
+        if self.budget.owed(host_of(peer)) or (self._owner_only and not admits(sock, peer, self._complain)):
             sock.close()
         else:
             stream = Accepted(sock, peer)

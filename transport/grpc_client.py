@@ -22,11 +22,12 @@ import grpc
 import grpc._channel  # grpcio imports these two with its first channel, when a deploy may have replaced their files
 import grpc.experimental
 
-from coterie.transport.addresses import host_of, node_at
+from coterie.transport.addresses import host_of, node_at, parse_address
 from coterie.transport.certificate_ids import is_dns_name
 from coterie.transport.errors import AddressError
 from coterie.transport.grpc_server import MAX_MESSAGE
 from coterie.transport.limits import LOG
+from coterie.transport.local_users import server_refusal
 from coterie.transport.tls import Tls, TlsState
 from coterie.transport.tls_tunnel import TlsTunnel
 
@@ -50,6 +51,7 @@ OPTIONS: Final = (
     ("grpc.enable_http_proxy", 0),  # the cluster's connections must not use a web proxy
     ("grpc.use_local_subchannel_pool", 1),
 )
+_NOWHERE: Final = "unix:/dev/null"  # Calls and streams to this target fail like those to a stopped node.
 _UNUSABLE_ADDRESS: Final = (AddressError, OSError)
 _NOT_RESOLVED: Final = ("errors resolving", "DNS resolution failed", "empty address list")  # how gRPC's resolvers begin their errors
 _NEVER_CONNECTED: Final = ("failed to connect to all addresses", *_NOT_RESOLVED)
@@ -95,6 +97,7 @@ class _Channel:
     in_use: int = 0
     named: bool = False  # whether the address has a host name
     expires: float = math.inf  # when a new channel replaces this one
+    refusal: str = ""  # If the address must not be dialled, this says why, and the channel leads to `_NOWHERE`.
 
     def close(self) -> None:
         self.channel.close()
@@ -106,6 +109,8 @@ class ChannelPool:
     """The channels to other nodes.
 
     In all methods, `address` is the host:port of a node's gRPC server. Any thread may call the methods.
+
+    With `owner_only`, calls to other users of this machine fail. gRPC doesn't show its sockets, so each call first checks who listens.
     """
 
     def __init__(
@@ -115,7 +120,9 @@ class ChannelPool:
         idle_after: float = IDLE_AFTER,
         clock: Callable[[], float] = time.monotonic,
         tls: Tls | None = None,
+        owner_only: bool = False,
     ) -> None:
+        self._owner_only = owner_only
         self._tls = tls
         self._retired: set[_Channel] = set()
         self._name = f"{name}/grpc-client" if name else "grpc-client"
@@ -231,18 +238,19 @@ class ChannelPool:
         Opens a new channel if necessary. Returns None if the pool is closed. Raises AddressError, OSError.
         """
         key = address, node_at(address)
+        refusal = server_refusal(parse_address(address)) if self._owner_only else ""
         with self._lock:
             if self._closed:
                 return None
             entry = self._channels.get(key)
-            outdated = entry if entry is not None and self._is_outdated(entry) else None
+            outdated = entry if entry is not None and (entry.refusal != refusal or self._is_outdated(entry)) else None
             if outdated is not None:
                 outdated.retired = True
                 self._retired.add(outdated)
                 entry = None
             fresh = entry is None
             if entry is None:
-                entry = self._channels[key] = self._open(*key)
+                entry = self._channels[key] = self._refuse(refusal) if refusal else self._open(*key)
                 entry.named = _is_name(host_of(address))
             entry.in_use += 1
             active = len(self._channels)
@@ -264,13 +272,20 @@ class ChannelPool:
 
         The name of a stopped container has no address. gRPC then waits up to two minutes before it looks again, and has no option for that.
         """
-        if not answer.sent and entry.named:
+        if entry.refusal:
+            answer = answer._replace(text=entry.refusal)
+        elif not answer.sent and self._owner_only:  # gRPC now reconnects in the background, to whoever listens then.
+            entry.expires = -math.inf
+        elif not answer.sent and entry.named:
             entry.expires = min(entry.expires, self._clock() + NEW_CHANNEL_AFTER)
-        elif answer.code == "OK":
+        elif answer.code == "OK" and not self._owner_only:
             entry.expires = math.inf
         if not answer.sent and self._tls is not None and (remedy := self._tls.explain_grpc(answer.text)):
             answer = answer._replace(text=remedy)
         report(answer)
+
+    def _refuse(self, refusal: str) -> _Channel:
+        return _Channel(grpc.insecure_channel(_NOWHERE, options=OPTIONS), self._clock(), self._tls.state if self._tls else None, refusal=refusal)
 
     def _open(self, address: str, node_id: str) -> _Channel:
         if self._tls is None:

@@ -26,6 +26,7 @@ from coterie.transport.connection_limit import Accepted, ConnectionThreads, allo
 from coterie.transport.errors import TlsError
 from coterie.transport.limits import LOG, Complaints, Counters
 from coterie.transport.listener import Listener, bind_socket
+from coterie.transport.local_users import admits
 from coterie.transport.stream import BACKLOG_BYTES, OutStream, tune
 from coterie.transport.tls import HANDSHAKE_TIMEOUT, Tls
 from coterie.transport.tls_stream import TlsReader, accept_tls
@@ -61,7 +62,7 @@ class RaftServer:
         on_snapshot_data(handle, data): Called for each part of the snapshot after a SnapshotRequest. `data` is None if the connection
             ends early. May block, which delays only that connection. Without this callback, the data is dropped.
         on_stream(greeting, send): Accepts a direct stream, or raises WireError. Any thread may call `send`, which never blocks.
-        admit(sock): Returns False for a connection of another local user, if those are refused.
+        owner_only: Whether to refuse the other users of this machine.
 
     Raises:
         AddressError, BindError.
@@ -83,9 +84,9 @@ class RaftServer:
         backlog_bytes: int = BACKLOG_BYTES,
         tls: Tls | None = None,
         handshake_timeout: float = HANDSHAKE_TIMEOUT,
-        admit: Callable[[socket.socket], bool] | None = None,
+        owner_only: bool = False,
     ) -> None:
-        self.tls, self._admit = tls, admit
+        self.tls, self._owner_only = tls, owner_only
         self.handshake_timeout = handshake_timeout
         self.bind = parse_address(bind) if isinstance(bind, str) else bind
         self.on_request = on_request
@@ -137,8 +138,7 @@ class RaftServer:
             return more <= 0 or self._half_bytes <= self._max_half_bytes
 
     def _adopt(self, sock: socket.socket, peer: str) -> None:
-        if self._admit is not None and not self._admit(sock):
-            self.complain("calls of other users", peer, "a node for development serves only the user who runs it")
+        if self._owner_only and not admits(sock, peer, self.complain):
             sock.close()
             return
         connection = _Connection(self, sock, peer, next(self._numbers), self._name)

@@ -34,6 +34,7 @@ def send_snapshot(
     tls: Tls | None = None,
     opened: Callable[[socket.socket], None] = lambda sock: None,
     node_id: str | None = None,
+    owner_only: bool = False,
 ) -> Response | RpcError:
     """Send a snapshot, and return the server's answer.
 
@@ -50,7 +51,7 @@ def send_snapshot(
         DialError: The server did not accept the snapshot, or did not answer.
     """
     where = parse_address(address)
-    sock = dial(where, timeout, opened)
+    sock = dial(where, timeout, opened, owner_only=owner_only)
     try:
         sock.settimeout(timeout)
         if tls is not None:  # one thread sends and then reads, so an `SSLSocket` is safe here

@@ -17,7 +17,8 @@ from itertools import islice
 from typing import Final
 
 from coterie.transport.addresses import Address
-from coterie.transport.errors import DialError
+from coterie.transport.errors import DialError, OtherUser
+from coterie.transport.local_users import check_server
 
 BACKLOG_BYTES: Final = 64 << 20
 _GATHER: Final = 64
@@ -66,12 +67,15 @@ def hang_up(sock: socket.socket) -> None:
         sock.shutdown(socket.SHUT_RDWR)
 
 
-def dial(address: Address, timeout: float, dialling: Callable[[socket.socket], None] = lambda sock: None) -> socket.socket:
+def dial(
+    address: Address, timeout: float, dialling: Callable[[socket.socket], None] = lambda sock: None, *, owner_only: bool = False
+) -> socket.socket:
     """Return a connected TCP socket in blocking mode. Raises DialError.
 
     Args:
         timeout: Maximum seconds for each IP address of the host.
         dialling: Called with the socket before it connects, so that another thread can shut it down.
+        owner_only: Whether to raise OtherUser for a server of another local user.
     """
     failure: OSError | None = None
     try:
@@ -87,13 +91,17 @@ def dial(address: Address, timeout: float, dialling: Callable[[socket.socket], N
             # A socket that connects to a free local port can connect to itself (TCP simultaneous open). It would then occupy that port.
             if sock.getsockname() == sock.getpeername():
                 raise ConnectionRefusedError("no server listens on this port")
+            if owner_only:
+                check_server(sock)
             sock.settimeout(None)
             tune(sock)
         except OSError as error:
             sock.close()
-            failure = error
+            failure = failure if isinstance(failure, OtherUser) else error
         else:
             return sock
+    if isinstance(failure, OtherUser):
+        raise OtherUser(f"{address}: {failure}")
     raise DialError(f"{address} cannot be reached: {failure}; is the node up, and is this the address that it advertises?") from failure
 
 

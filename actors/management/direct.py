@@ -76,7 +76,8 @@ class DirectClient:
         on_refused: Called with the id of a leader that has not accepted a stream, before the stream's `on_closed`.
     """
 
-    def __init__(self, node_id: str, tls: Tls | None, on_refused: Callable[[str], object]) -> None:
+    def __init__(self, node_id: str, tls: Tls | None, on_refused: Callable[[str], object], owner_only: bool = False) -> None:
+        self._owner_only = owner_only
         self._node_id, self._tls, self._on_refused = node_id, tls, on_refused
         self._lock = threading.Lock()
         self._streams: list[DirectStream] = []
@@ -115,7 +116,7 @@ class DirectClient:
                     on_unsent(body)
             on_closed(Unreachable(f"the stream to {address} has ended"))
 
-        stream = DirectStream(address, Greeting(method, self._node_id, leader_id), on_message, closed, self._tls)
+        stream = DirectStream(address, Greeting(method, self._node_id, leader_id), on_message, closed, self._tls, self._owner_only)
         with self._lock:
             self._streams = [stream, *(other for other in self._streams if other.running)]
         return stream

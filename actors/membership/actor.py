@@ -68,6 +68,7 @@ class MembershipActor(Actor[MembershipMessage]):
         advertise: The `host:port` that other nodes use, or "" if that is the bound address.
         on_change: Called by this actor with each new view and the event that caused it, or None if there was no event. Must not block.
         members_path: The file with the latest known members. None: do not store them.
+        owner_only: See `GossipTransport`.
     """
 
     concern = "membership"
@@ -83,12 +84,14 @@ class MembershipActor(Actor[MembershipMessage]):
         *,
         members_path: Path | None = None,
         security: Security | None = None,
+        owner_only: bool = False,
         settings: GossipSettings | None = None,
         rng: random.Random | None = None,
         on_crash: Callable[[Crash], None] | None = None,
     ) -> None:
         super().__init__(node, on_crash)
         self._bind, self._advertise, self._security = bind, advertise, security
+        self._owner_only = owner_only
         self._meta = encode_meta(meta)
         self._discovery = discovery
         self._on_change = on_change
@@ -124,6 +127,7 @@ class MembershipActor(Actor[MembershipMessage]):
                 self._on_push_pull,
                 name=self.node,
                 stream_timeout=self._settings.stream_timeout,
+                owner_only=self._owner_only,
             )
         except (BindError, AddressError) as error:
             raise BindFailed(str(error)) from error

@@ -113,6 +113,7 @@ class SnapshotManager:
         notes: Log,
         tls: Tls | None,
         foreign_snapshots: Callable[..., ForeignSnapshots] = ForeignSnapshots,
+        owner_only: bool = False,
     ) -> None:
         self._log, self._ask, self._when_done, self._notes = log, ask, when_done, notes
         self._counts = Counters()
@@ -120,7 +121,7 @@ class SnapshotManager:
         self._foreign = foreign_snapshots(lambda: self.core, lambda: log.hard_state().term, self._install, when_done, complain, notes)
         self._incoming = Incoming(directory, lambda *what: tell(SnapshotArrived(*what)), self._counts.add, notes)
         self.begins, self.data, self.decided = self._incoming.begins, self._incoming.data, self._incoming.decided
-        self._outgoing = Outgoing(name, log, ask, lambda *what: tell(SnapshotSent(*what)), notes, tls)
+        self._outgoing = Outgoing(name, log, ask, lambda *what: tell(SnapshotSent(*what)), notes, tls, owner_only)
         self._compaction = Compaction(
             settings.trailing_entries, settings.trailing_bytes, log.first_index, log.last_index, settings.trailing_age
         )

@@ -320,7 +320,9 @@ class Outgoing:
         tell: Callable[[str, SnapshotToken, int, Response | RpcError | None], object],
         notes: Log,
         tls: Tls | None,
+        owner_only: bool = False,
     ) -> None:
+        self._owner_only = owner_only
         self._name, self._log, self._take, self._tell, self._notes, self._tls = name, log, take, tell, notes, tls
         self._lock = threading.Lock()
         self._latest: dict[str, SnapshotToken] = {}  # This maps each peer to which we are sending a snapshot to its latest token.
@@ -395,4 +397,6 @@ class Outgoing:
             )
             self._notes.info("sending %s a snapshot up to entry %d (%d bytes)", request.peer, taken.index, taken.size)
             opened = partial(self._opened, request.peer)
-            return taken.index, send_snapshot(request.address, message, taken.content, tls=self._tls, opened=opened, node_id=request.peer)
+            return taken.index, send_snapshot(
+                request.address, message, taken.content, tls=self._tls, opened=opened, node_id=request.peer, owner_only=self._owner_only
+            )

@@ -29,9 +29,10 @@ class Mesh:
         topology: The latest topology.
     """
 
-    def __init__(self, node_id: str, tls: Tls | None, otherwise: AcceptStream) -> None:
+    def __init__(self, node_id: str, tls: Tls | None, otherwise: AcceptStream, owner_only: bool = False) -> None:
         self.topology = Topology()
         self._node_id, self._tls, self._otherwise = node_id, tls, otherwise
+        self._owner_only = owner_only
         self._methods: dict[str, Accept] = {}
         self._lock = threading.Lock()
         self._streams: list[DirectStream] = []
@@ -59,7 +60,7 @@ class Mesh:
         with self._lock:
             if address is None or self._closed:
                 return None
-            stream = DirectStream(address, Greeting(method, self._node_id, member), on_message, on_closed, self._tls)
+            stream = DirectStream(address, Greeting(method, self._node_id, member), on_message, on_closed, self._tls, self._owner_only)
             self._streams = [stream, *(other for other in self._streams if other.running)]
         return stream
 

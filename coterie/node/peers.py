@@ -73,7 +73,7 @@ class Peers:
         direct: Serves the direct streams of other voters.
     """
 
-    def __init__(self, node_id: str, client: NodeClient, directory: Path | None, tls: Tls | None = None) -> None:
+    def __init__(self, node_id: str, client: NodeClient, directory: Path | None, tls: Tls | None = None, owner_only: bool = False) -> None:
         self.topology = Topology()
         self.replication: Replication | None = None
         self.warnings = MemberWarnings()
@@ -83,7 +83,7 @@ class Peers:
         self.direct = DirectService(
             node_id, NodePorts(self._forwarded, self._session_closed, self._acks_arrived, read_from=self._read_from)
         )
-        self._direct_client = DirectClient(node_id, tls, self._direct_refused)
+        self._direct_client = DirectClient(node_id, tls, self._direct_refused, owner_only)
         self._only_grpc = ("", 0)  # A direct stream has failed with this leader in this term.
         self._kept = KeptPositions(directory / POSITIONS_FILE if directory is not None else None)
         self._lock = threading.Lock()

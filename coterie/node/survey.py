@@ -59,6 +59,7 @@ class Survey:
     cluster: str
     tls: Tls | None
     security: Security | None
+    owner_only: bool
 
     def ask(self, voters: list[str] | None, needed: bool) -> str:
         """See `repair.AskPeers`. Blocks, and raises BindFailed."""
@@ -73,7 +74,7 @@ class Survey:
             raise BindFailed(str(error)) from error
         until = time.monotonic() + (PATIENCE if needed else SHORT_PATIENCE)
         with contextlib.ExitStack() as stack:
-            client = NodeClient(stack.enter_context(contextlib.closing(ChannelPool(me, tls=self.tls))), me)
+            client = NodeClient(stack.enter_context(contextlib.closing(ChannelPool(me, tls=self.tls, owner_only=self.owner_only))), me)
             gossip = MembershipActor.start(
                 me,
                 config.mem_bind,
@@ -83,6 +84,7 @@ class Survey:
                 lambda view, event: None,
                 members_path=self.directory.members_path,
                 security=self.security,
+                owner_only=self.owner_only,
             )
             stack.callback(gossip.stop)
             while time.monotonic() < until:

@@ -18,6 +18,7 @@ from coterie.transport.addresses import node_at, parse_address
 from coterie.transport.background import NodeThread
 from coterie.transport.errors import AddressError
 from coterie.transport.grpc_client import CallResult, ChannelObserver, Metadata
+from coterie.transport.local_users import server_refusal
 from coterie.transport.tls import Tls, TlsState
 
 if TYPE_CHECKING:
@@ -70,7 +71,9 @@ class JsonChannels:
         idle_after: float = IDLE_AFTER,
         clock: Callable[[], float] = time.monotonic,
         tls: Tls | None = None,
+        owner_only: bool = False,
     ) -> None:
+        self._owner_only = owner_only
         self._tls = tls
         self._name = f"{name}/grpc-json" if name else "grpc-json"
         self._observer, self._idle_after, self._clock = observer, idle_after, clock
@@ -165,6 +168,8 @@ class JsonChannels:
 
         peer = None
         try:
+            if self._owner_only and (refusal := server_refusal(parse_address(address))):
+                return CallResult(None, "UNAVAILABLE", refusal, {}, sent=False)
             peer = self._take(address)
             return CallResult(await work(peer), "OK", "", {}, sent=True)
         except GRPCError as error:

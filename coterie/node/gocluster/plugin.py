@@ -33,7 +33,9 @@ class GoCluster(Interop):
     def __init__(self, components: Components) -> None:
         self._components, self._node = components, components.config.node_id
         self._log = Log(f"coterie.{self._node}.gocluster", self._node, "gocluster")
-        self._channels = JsonChannels(self._node, observer=components.metrics.channels.second_pool(), tls=components.tls)
+        self._channels = JsonChannels(
+            self._node, observer=components.metrics.channels.second_pool(), tls=components.tls, owner_only=components.owner_only
+        )
         self._client = ForeignClient(self._channels, self._node)
         self._lacks_grpclib = not _import_grpclib()
         self._warned = False

@@ -21,7 +21,6 @@ from coterie.actors.management.service import ClusterService
 from coterie.cli import commands
 from coterie.state import actor as state_actor
 from coterie.testing import LocalCluster
-from coterie.transport import local_users
 from coterie.transport.addresses import parse_address
 from coterie.transport.http_server import HttpServer
 from coterie.transport.tokens import TokenFile, line_of
@@ -156,16 +155,3 @@ def test_the_node_for_development_serves_only_its_user(tmp_path, monkeypatch, fo
         with connect_as(NOBODY, addresses["raft"]) as sock:
             assert sock.recv(1) == b""
         eventually(lambda: cluster.status().dropped.get("raft: server: calls of other users") == 1)
-
-
-@pytest.mark.parametrize("find", [local_users.users_in_proc, local_users.users_by_lsof])
-def test_a_caller_has_a_user_only_while_its_socket_is_open(find):
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        with socket.create_connection(server.getsockname()) as client:
-            call = (*client.getsockname(), server.getsockname()[1])
-            try:
-                users = set(find(*call))
-            except FileNotFoundError:
-                pytest.skip("lsof is missing")
-            assert users == {os.geteuid()} and not local_users.is_other_user(*call)
-        assert local_users.is_other_user(*call)

@@ -68,8 +68,8 @@ def delivered(node: Node) -> int:
 
 
 @contextlib.contextmanager
-def attacked_cluster(directory: Path, **timeouts: float) -> Iterator[AttackedCluster]:
-    with process_cluster(directory, **timeouts) as cluster:
+def attacked_cluster(directory: Path, **settings: Any) -> Iterator[AttackedCluster]:
+    with process_cluster(directory, **settings) as cluster:
         attacked = AttackedCluster(cluster)
         yield attacked
         attacked.finish()

@@ -426,7 +426,7 @@ def test_dialling_backs_off(call):
 def test_dial_that_took_as_long_as_the_pause_is_repeated_at_once(call, monkeypatch):
     began, ended = [], []
 
-    def no_way(address, timeout, dialling):
+    def no_way(address, timeout, dialling, owner_only):
         began.append(time.monotonic())
         time.sleep(0.3)  # a dial into a broken link takes that long
         ended.append(time.monotonic())
