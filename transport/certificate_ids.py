@@ -1,7 +1,7 @@
-"""Reads node ids from certificates whose chain the caller has verified.
+"""Reads node ids and roles from certificates whose chain the caller has verified.
 
 The subject alternative names contain the id as a DNS name. If the id is not a DNS name, they contain the URI `coterie://node/<id>`
-(percent-encoded).
+(percent-encoded). The certificate of `coterie tls export` contains the URI `coterie://role/<role>`.
 """
 
 from __future__ import annotations
@@ -11,7 +11,10 @@ import re
 import urllib.parse
 from typing import Final
 
+from coterie.transport.tokens import GRANTED, Role
+
 NODE_URI: Final = "coterie://node/"
+ROLE_URI: Final = "coterie://role/"
 # The certificates of all nodes usually contain this name, so it identifies no node.
 SHARED: Final = "localhost"
 _DNS_NAME: Final = re.compile(r"(?=.{1,128}\Z)[A-Za-z0-9_]([A-Za-z0-9_-]{0,62})(\.[A-Za-z0-9_]([A-Za-z0-9_-]{0,62}))*\Z")
@@ -45,6 +48,22 @@ def is_client_only(certificate: bytes) -> bool:
     except ValueError, x509.ExtensionNotFound:
         return False
     return not uses & {ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE}
+
+
+@functools.lru_cache(maxsize=1024)
+def certified_role(certificate: bytes) -> Role | None:
+    """Return the role in a verified DER certificate, or None if it names none."""
+    if not certificate:
+        return None
+    from cryptography import x509
+
+    try:
+        names = x509.load_der_x509_certificate(certificate).extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except ValueError, x509.ExtensionNotFound:
+        return None
+    uris = names.get_values_for_type(x509.UniformResourceIdentifier)
+    # A role of a later version is unknown here, and must not count as no limit.
+    return min((GRANTED.get(uri.removeprefix(ROLE_URI), Role.PROBE) for uri in uris if uri.startswith(ROLE_URI)), default=None)
 
 
 @functools.lru_cache(maxsize=1024)

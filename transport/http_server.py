@@ -32,6 +32,7 @@ from coterie.transport.listener import bind_socket, peer_text
 from coterie.transport.tls import HANDSHAKE_TIMEOUT, Tls
 
 MAX_CONNECTIONS: Final = 1024
+_CERTIFICATE: Final = "certificate"  # the key in the state of a request
 HEAD_TIMEOUT: Final = 15.0  # seconds that a client may take to send the head of a request
 BODY_TIMEOUT: Final = 15.0  # seconds that a body may wait for its turn, and then again take to arrive
 BODY_BYTES: Final = 64 << 20  # total size of the large bodies that can arrive at the same time
@@ -134,6 +135,12 @@ class Bodies:
                         return b"".join(chunks)
         except TimeoutError:
             raise BodyTooSlow(f"the body did not arrive within {BODY_TIMEOUT} s") from None
+
+
+def certificate_of(scope: Scope) -> bytes:
+    """Return the verified certificate of a request's caller in DER, or b""."""
+    certificate: bytes = scope.get("state", {}).get(_CERTIFICATE, b"")
+    return certificate
 
 
 class HttpServer:
@@ -327,6 +334,9 @@ class _BoundedProtocol(H11Protocol):
             transport.abort()
             return
         super().connection_made(transport)
+        if (session := transport.get_extra_info("ssl_object")) is not None:
+            # uvicorn copies this state into the scope of each request.
+            self.app_state = {**self.app_state, _CERTIFICATE: session.getpeercert(binary_form=True) or b""}
         self._start_head_timer(self.head_timeout)
 
     def evict(self) -> None:

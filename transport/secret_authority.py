@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from coterie.transport.certificate_ids import SHARED, is_dns_name, node_uri
+from coterie.transport.certificate_ids import ROLE_URI, SHARED, is_dns_name, node_uri
 from coterie.transport.secret import authority_number, fingerprint
 from coterie.transport.tls import TlsFiles
 
@@ -25,7 +25,7 @@ CLOCK_SKEW: Final = datetime.timedelta(days=30)  # how far the clocks of two pee
 _ALWAYS: Final = datetime.datetime(1970, 1, 2, tzinfo=datetime.UTC), datetime.datetime(9999, 1, 1, tzinfo=datetime.UTC)
 
 
-def issue(secrets: Sequence[str], node_id: str, now: datetime.datetime, lifetime: datetime.timedelta) -> TlsFiles:
+def issue(secrets: Sequence[str], node_id: str, now: datetime.datetime, lifetime: datetime.timedelta, role: str = "") -> TlsFiles:
     """Return a new key, its certificate, and the CAs of all `secrets`.
 
     The last secret issues the certificate. During a rotation, the chain also has that CA, signed by the other one. So a peer accepts the
@@ -33,6 +33,7 @@ def issue(secrets: Sequence[str], node_id: str, now: datetime.datetime, lifetime
 
     Args:
         node_id: The id of the node, or "" for a certificate that only a client can use.
+        role: The name of the role of such a client, or "" for no limit.
     """
     authorities = [_Authority(secret) for secret in secrets]
     issuer, key = authorities[-1], ec.generate_private_key(ec.SECP256R1())
@@ -45,6 +46,8 @@ def issue(secrets: Sequence[str], node_id: str, now: datetime.datetime, lifetime
         own = x509.DNSName(node_id) if is_dns_name(node_id) else x509.UniformResourceIdentifier(node_uri(node_id))
         loopback = [x509.IPAddress(ipaddress.ip_address(address)) for address in ("127.0.0.1", "::1")]
         extensions.append((x509.SubjectAlternativeName([own, x509.DNSName(SHARED), *loopback]), False))
+    elif role:
+        extensions.append((x509.SubjectAlternativeName([x509.UniformResourceIdentifier(ROLE_URI + role)]), False))
     leaf = issuer.sign(name, key, begin, end, [*extensions, (x509.ExtendedKeyUsage(uses), False)])
     return TlsFiles(
         ca=b"".join(authority.certify(authority) for authority in authorities),

@@ -125,7 +125,7 @@ class SecretTls(Tls):
             return TlsError(
                 "certificates refused",
                 "it sent no certificate: if it is a client of yours, give it the files of `coterie tls export`, "
-                "which give full access unless the nodes have an auth_file",
+                "which have the role read unless you choose another with --role",
             )
         found = super().explain(error)
         if found.reason == "plain connections refused":

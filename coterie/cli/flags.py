@@ -235,7 +235,12 @@ SETTINGS: Final = combine(
     flag("probe-addr", "Address to bind for /livez and /readyz without TLS. Default: none.", metavar="HOST:PORT"),
     flag("mgmt-hosts", "Additional host names that clients may use for the management API over plain HTTP.", metavar="NAMES"),
     flag("mgmt-proto", "Protocol at the management address.", show_default="http", type=click.Choice(["http", "grpc"])),
-    flag("auth-file", "File with the tokens that the management API accepts. Requires --tls-ca.", metavar="FILE", callback=_refuse_dash),
+    flag(
+        "auth-file",
+        "File with the tokens that the management API accepts. Requires a secret or --tls-ca, except on one host.",
+        metavar="FILE",
+        callback=_refuse_dash,
+    ),
     flag(
         "gossip-key",
         "Keys for gossip, in base64 or hex. The first key encrypts. Prefer the environment variable, because other users can see flags.",

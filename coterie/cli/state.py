@@ -17,7 +17,7 @@ from typing import Any, Final
 import click
 
 from coterie.cli.answers import print_answer
-from coterie.cli.choice import LOCAL_TIMEOUT, Choice, ask_node, one_secret
+from coterie.cli.choice import LOCAL_TIMEOUT, Choice, NoNode, ask_node, one_secret, running_host
 from coterie.cli.client import Target, parse_duration
 from coterie.cli.cluster import fetch_figures, follow, refusal
 from coterie.cli.data import MAX_INPUT, read_argument
@@ -321,7 +321,14 @@ def _connect(choice: Choice, timeout: float) -> Any:
     from coterie.service.supervisor import ClusterSupervisor
 
     if local := choice.local_node():
-        node = ask_node(local[0], Status(local=True, timeout=timeout), timeout=timeout).answered_by
+        try:
+            node = ask_node(local[0], Status(local=True, timeout=timeout), timeout=timeout).answered_by
+        except NoNode:
+            running = running_host(local[0])
+            if running is None:
+                raise
+            config = Config(hosts=running.credential.hosts, data_dir=str(local[0]), worker=False, request_timeout=timeout)
+            return SharedRef(config, guest=False, client=True)
         return SharedRef(Config(node_id=node, data_dir=str(local[0]), worker=False), guest=True)
     if not choice.hosts:
         raise CommandError(

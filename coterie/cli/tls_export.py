@@ -18,13 +18,21 @@ from coterie.cli.output import CommandError
 MARK: Final = b"# Written by `coterie tls export`, which may replace this file.\n"
 
 
-@click.command("export", epilog=examples("tls export", "/etc/prometheus/shop", "certs --days 1"))
+@click.command("export", epilog=examples("tls export", "/etc/prometheus/shop", "certs --role admin --days 1"))
 @click.argument("directory", type=PATH)
 @SECRET
 @flag(
     "days", "Days until the certificate expires.", variable=False, type=click.IntRange(1, 3650), default=365, show_default=True, metavar="N"
 )
-def export(directory: Path, secret: str | None, secret_file: str | None, days: int) -> None:
+@flag(
+    "role",
+    "What its holder may do. If the nodes have an auth_file, the holder's token decides instead.",
+    variable=False,
+    type=click.Choice(["read", "operate", "admin"]),
+    default="read",
+    show_default=True,
+)
+def export(directory: Path, secret: str | None, secret_file: str | None, days: int, role: str) -> None:
     """Write a client certificate of the secret, for Prometheus or curl.
 
     Its holder can't act as a node, and can't learn the secret. Run the command again to renew the files.
@@ -41,7 +49,7 @@ def export(directory: Path, secret: str | None, secret_file: str | None, days: i
         secrets = read_secrets(secret_file) if secret_file else parse_secrets(secret)
     except SecretError as error:
         raise CommandError(f"{'--secret-file' if secret_file else 'COTERIE_SECRET'} {error}") from None
-    issued = issue(secrets, "", datetime.datetime.now(datetime.UTC), datetime.timedelta(days=days))
+    issued = issue(secrets, "", datetime.datetime.now(datetime.UTC), datetime.timedelta(days=days), role)
     ca, certificate, key = (directory / name for name in ("ca.pem", "client.pem", "client-key.pem"))
     files = {ca: issued.ca, certificate: issued.chain, key: issued.key}
     try:
@@ -53,7 +61,7 @@ def export(directory: Path, secret: str | None, secret_file: str | None, days: i
             _replace(path, MARK + pem, 0o600 if path == key else 0o644)
     except OSError as error:
         raise CommandError(f"{str(directory)!r}: {error.strerror}; give a directory that this user may write to") from None
-    click.echo(f"wrote {ca}, {certificate} and {key}, valid until {issued.not_after:%Y-%m-%d}")
+    click.echo(f"wrote {ca}, {certificate} and {key} with the role {role}, valid until {issued.not_after:%Y-%m-%d}")
     click.echo(f"Every node's certificate has the name {SHARED}: give Prometheus `server_name: {SHARED}`.")
 
 

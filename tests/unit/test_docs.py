@@ -47,6 +47,7 @@ ELSEWHERE = {
     "ports.json",
     "quorum.json",
     "checked.json",
+    "credential.json",
     "terms.json",
     "damaged.json",
     "lost.json",

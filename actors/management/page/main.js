@@ -189,7 +189,7 @@ function failed(error) {
     sessionStorage.removeItem("token")
     for (const part of ["data", "view", "nav"]) $(part).hidden = true
     route = currentRoute()  // the next token may have another role
-    showVerdict("warn", sent ? "This token is not valid" : "This node asks for a token", "Enter a token with the role read, or operate to change tasks. Or run coterie ui, which uses the token of your command line.")
+    showVerdict("warn", sent ? "This token is not valid" : "This node asks for a token", "Enter a token with the role read, or operate to change tasks. Or run coterie ui, with --data on the node's host, or with your --token-file.")
     if ($("login").hidden) { $("login").hidden = false; $("token").focus() }
   } else if (error.status) showVerdict("bad", "The node refuses to answer", error.message)
   else showVerdict("bad", `${location.host} does not answer`, latest.at ? `Trying again. The data below is from ${clock(latest.at)}.` : "Trying again. Other nodes of the cluster have the same page.")

@@ -211,7 +211,7 @@ class Access:
     """The addresses and the credentials of a node, for a process of the same user.
 
     Attributes:
-        security: Its id, its secret and its settings for TLS, by their names in `Config`.
+        security: Its id, its secret and its settings for TLS, by their names in `Config`. One host adds its `token`.
     """
 
     addresses: dict[str, str]

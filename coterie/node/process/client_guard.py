@@ -47,8 +47,9 @@ from coterie.state.messages import (
     WatchOwned,
     check_size,
 )
+from coterie.transport.certificate_ids import certified_role
 from coterie.transport.quota import Quota
-from coterie.transport.tokens import Role, TokenFile
+from coterie.transport.tokens import Role, Tokens
 
 MAX_OPEN: Final = 65_536  # One client may have this many unanswered requests, not counting publishes, which the publisher limits.
 MAX_OPEN_CONTROL: Final = 4096  # One client may have this many requests waiting in the inbox of the supervisor or of the port.
@@ -213,16 +214,20 @@ class Guard:
     """The permissions and limits of one client. Only its reader calls `admit`.
 
     Args:
-        tokens: The valid tokens. If None, the client may do everything.
+        tokens: The valid tokens. If None, only the role in its certificate limits the client.
         reasons: The reasons for lost publishes that the port's clients have reported.
         complain: Counts and logs a refusal, given its reason and details.
+        certificate: The client's verified certificate in DER.
 
     Attributes:
         role: PROBE until the client has shown a valid token.
     """
 
-    def __init__(self, peer: str, tokens: TokenFile | None, reasons: set[str], complain: Callable[[str, str], object]) -> None:
+    def __init__(
+        self, peer: str, tokens: Tokens | None, reasons: set[str], complain: Callable[[str, str], object], certificate: bytes = b""
+    ) -> None:
         self._peer, self._tokens, self._reasons, self._complain = peer, tokens, reasons, complain
+        self._certified = certified_role(certificate)
         self.role, self._token, self._process, self._greeted = Role.PROBE, "", "", False
         self._open, self._control = Quota(MAX_OPEN, 0), Quota(MAX_OPEN_CONTROL, 0)
         self._watches: set[int] = set()
@@ -268,7 +273,8 @@ class Guard:
             raise InvalidRequest("send ClientHello only once on each connection")
         self._greeted, self._process = True, hello.process  # The port checks the process's name.
         self._token = hello.token if hello.token.__class__ is str and hello.token.isascii() else ""
-        role = Role.ADMIN if self._tokens is None else self._tokens.role_of(self._token)
+        of_certificate = Role.ADMIN if self._certified is None else self._certified
+        role = of_certificate if self._tokens is None else self._tokens.role_of(self._token)
         if role is None:
             self._complain("clients without a valid token", "give it a token that auth_file contains")
             wrong = "this token is not in the auth_file of the node" if self._token else "the node needs a token"
@@ -280,7 +286,8 @@ class Guard:
         if self.role < needed:
             role, wanted = self.role.name.lower(), needed.name.lower()
             self._complain("requests above the client's role", f"it has {role}, and {shown_name(request)} needs {wanted}")
-            raise AccessDenied(f"the role {role} does not allow this request: give this client a token with the role {wanted}")
+            proof = "a certificate from `coterie tls export`" if self._tokens is None and self._certified is not None else "a token"
+            raise AccessDenied(f"the role {role} does not allow this request: give this client {proof} with the role {wanted}")
         if self.role < Role.OPERATE:
             try:
                 _check_names(request, self.role)

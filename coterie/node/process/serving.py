@@ -14,8 +14,8 @@ from typing import Any
 
 # This import plugs in the support for nodes of go-cluster.
 import coterie.node.gocluster  # noqa: F401
-from coterie.actors.config import Config
-from coterie.actors.config.hosts import is_one_host, parse_hosts
+from coterie.actors.config import Config, has_own_credential
+from coterie.actors.config.hosts import parse_hosts
 from coterie.actors.errors import BindFailed
 from coterie.actors.host_process import forks
 from coterie.actors.host_process.imports import IMPORTING
@@ -36,6 +36,11 @@ class ServingSupervisor(Supervisor):
             ref.actor._watch_address(args[0])
         return ref
 
+    @property
+    def own_token(self) -> str:
+        """The token that one host has made at its start, or ""."""
+        return "" if self._components.credential is None else self._components.credential.token
+
     def _watch_address(self, given: Config) -> None:
         """Fail if the node turns out to listen at the wrong address, so that it restarts."""
 
@@ -52,14 +57,14 @@ class ServingSupervisor(Supervisor):
         try:
             open_port(self.config, self._ref, self._components)
         except BindFailed as error:
-            if not _is_only_for_other_users(self.config):
+            if not _is_only_for_root(self.config):
                 raise
-            self.log.warning("other Unix users can't use this node: %s", error)
+            self.log.warning("the programs of root can't use this node, unless root runs it: %s", error)
 
 
-def _is_only_for_other_users(config: Config) -> bool:
+def _is_only_for_root(config: Config) -> bool:
     """Return whether one host has a port for clients that nobody has asked for."""
-    if not is_one_host(config.hosts) or config.has_secret or config.tls_enable or config.insecure_network:
+    if not has_own_credential(config):
         return False
     return parse_address(config.client_addr).port == parse_hosts(config.hosts)[0].ports.client
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import pykka
 
 from coterie import __version__
-from coterie.actors.config.hosts import Host, parse_hosts
+from coterie.actors.config.hosts import Host, is_one_host, parse_hosts
 from coterie.actors.errors import AccessDenied, CoterieError, NoQuorum, NoQuorumOrOverloaded, Overloaded, Unreachable, VersionMismatch
 from coterie.actors.host_process import green
 from coterie.actors.runtime import LightFuture, run_in_thread
@@ -23,6 +23,7 @@ from coterie.node.ipc.connection import Connection, Unanswered
 from coterie.node.ipc.messages import ClientHello, ClientWelcome
 from coterie.node.ipc.remote_connection import PROTOCOL, RemoteConnection
 from coterie.proto.versions import is_unsupported, unsupported
+from coterie.sdk.link.users import start_remedy
 from coterie.transport.addresses import Address
 from coterie.transport.errors import DialError, TlsError
 from coterie.transport.stream import dial
@@ -55,8 +56,7 @@ class Dialler:
 
     Args:
         process: The name of the client.
-        open_tls: Returns the current TLS configuration, or None.
-        token: Returns the current token, or "".
+        credentials: Returns the current TLS configuration or None, and the current token or "".
         respond, closed: See `Connection`.
         data_dir: See `ClientHello`.
     """
@@ -65,15 +65,14 @@ class Dialler:
         self,
         hosts: str,
         process: str,
-        open_tls: Callable[[], Tls | None],
-        token: Callable[[], str],
+        credentials: Callable[[], tuple[Tls | None, str]],
         respond: Callable[[object, LightFuture], object],
         closed: Callable[[Connection, Unanswered], object],
         data_dir: str = "",
     ) -> None:
         self._data_dir = data_dir
         self._text, self._hosts, self._process = hosts, parse_hosts(hosts), process
-        self._open_tls, self._token, self._respond, self._closed = open_tls, token, respond, closed
+        self._credentials, self._respond, self._closed = credentials, respond, closed
         self._known: dict[Host, tuple[str, ...]] = {}  # The latest answers of DNS are kept for when DNS fails.
         # The dialler has its own generator, because the application may have seeded the shared one alike in all processes.
         self._random = random.Random()
@@ -85,7 +84,8 @@ class Dialler:
             Unreachable, NoQuorum, Overloaded: No node is of use now. The message has the cause for each address.
             AccessDenied, VersionMismatch: A node has refused this client, and no node has accepted it.
         """
-        tls, token, problems = self._open_tls(), self._token(), dict[str, BaseException]()
+        tls, token = self._credentials()
+        problems: dict[str, BaseException] = {}
         outcomes: queue.SimpleQueue[tuple[Host | Address, LightFuture]] = green.new_queue()
         waiting: list[tuple[Host, Address]] = []
         running: dict[Host | Address, LightFuture] = {}
@@ -153,6 +153,8 @@ class Dialler:
                 raise Unreachable(f"no answer within {TIMEOUT:g} s") from None
             if isinstance(error, Unreachable):  # In TLS 1.3, a server refuses a certificate only after the handshake.
                 hint = "" if tls is not None else "; if it uses TLS, give this client its secret or a certificate"
+                if tls is None and is_one_host(self._text):
+                    hint += "; one host without a secret serves only processes that have its data_dir (COTERIE_DATA)"
                 raise connection.error or Unreachable(f"it has closed the connection{hint}") from None
             raise
         return Found(connection, welcome, address, welcome.time - time.time())
@@ -176,10 +178,7 @@ class Dialler:
         causes = [f"{', '.join(each)}: {cause}" for cause, each in targets.items()]
         remedy = "Check COTERIE_HOSTS, and that its nodes run" if kind is Unreachable else "See the logs of the nodes"
         if self._data_dir and kind is Unreachable:
-            remedy = (
-                f"Only the user who owns the files in data_dir={self._data_dir!r} can start the node. "
-                "Start that user's service, or run this as that user. If the owner is wrong, give the directory to the service's user"
-            )
+            remedy = start_remedy(self._data_dir)
         return kind(f"this client can use no node of hosts={self._text!r} ({'; '.join(causes) or 'there is no other one'}). {remedy}")
 
 

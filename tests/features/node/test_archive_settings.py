@@ -107,7 +107,8 @@ def test_the_key_appears_nowhere(one_host: Path, archive: Path, monkeypatch: pyt
         shown = [
             caplog.text,
             repr(cluster.config),
-            *(fetch(f"http://{address}/{path}")[1] for path in ("status", "metrics")),
+            clusterctl("status").stdout,
+            fetch(f"http://{address}/metrics")[1],
             *(os.fsdecode(path.read_bytes()) for path in (process / "cmdline", process / "environ", one_host / "node.log")),
         ]
     monkeypatch.setenv("COTERIE_ARCHIVE_KEY", "sesame")

@@ -1,6 +1,7 @@
 """One host needs two variables, and a replica never takes itself for one."""
 
 import ipaddress
+import json
 
 import pytest
 
@@ -10,7 +11,10 @@ from coterie.node.ipc.messages import Restart
 from coterie.sdk.link.asking import ask_node
 from coterie.transport.addresses import parse_address
 from coterie.transport.secret import new_secret
+from coterie.transport.tokens import line_of, new_token
+from tests.support.http import fetch
 from tests.support.ports import free_entry
+from tests.support.processes import commands
 from tests.support.processes.services import clusterctl
 from tests.support.waiting import eventually
 
@@ -32,6 +36,47 @@ def test_two_variables_give_a_node_on_loopback_without_a_warning(variables, capl
     assert [record.getMessage() for record in caplog.records if record.name == "coterie.cluster"] == []
 
 
+@pytest.mark.parametrize("isolation", [pytest.param("process", marks=pytest.mark.long), "thread"])
+def test_a_command_needs_the_data_directory(variables, tmp_path, monkeypatch, isolation):
+    data = str(tmp_path / "data")
+    with Cluster.from_env(request_timeout=60, isolation=isolation) as cluster:
+        cluster.map("flags").put("sale", 7)
+        address = cluster.ref.addresses()["http"]
+        assert commands.clusterctl("raft").returncode == commands.clusterctl("raft", "--addr", address).returncode == 0
+        monkeypatch.delenv("COTERIE_DATA")
+        refused = commands.clusterctl("raft")
+        assert refused.returncode != 0 and "--data or COTERIE_DATA" in refused.stderr
+        assert commands.clusterctl("probe", "ready", "--wait", "60s").returncode == 0
+        assert commands.clusterctl("raft", "--data", data, "--mgmt-proto", "grpc").returncode == 0
+        assert commands.clusterctl("lock", "--data", data, "nightly", "--", "true").returncode == 0
+
+
+def test_lasting_tokens_need_no_secret_and_the_own_one_changes(variables, tmp_path):
+    def status(path, token):
+        return fetch(f"http://{cluster.ref.addresses()['http']}{path}", timeout=60, headers={"Authorization": f"Bearer {token}"})[0]
+
+    lasting, own, file = new_token(), [], tmp_path / "data/credential.json"
+    (tmp_path / "auth").write_text(line_of("read", lasting))
+    for _ in range(2):
+        with Cluster.from_env(request_timeout=60, auth_file=tmp_path / "auth", isolation="thread") as cluster:
+            cluster.map("flags").put("sale", 7)
+            own.insert(0, json.loads(file.read_text())["token"])
+            assert (status("/status", lasting), status("/dead-letters", lasting), status("/metrics", "")) == (200, 403, 200)
+            assert [status("/dead-letters", token) for token in own] == [200, 401][: len(own)]
+        assert not file.exists()
+
+
+def test_a_node_starts_without_its_credential_file_and_writes_it_later(variables, tmp_path):
+    with Cluster.from_env(request_timeout=60, isolation="thread"):
+        pass
+    (obstacle := tmp_path / "data/credential.json.tmp").mkdir()
+    with Cluster.from_env(request_timeout=60, isolation="thread") as cluster:
+        assert cluster.publish("t", b"").seq == 1
+        assert not (tmp_path / "data/credential.json").exists()
+        obstacle.rmdir()
+        eventually((tmp_path / "data/credential.json").exists)
+
+
 def test_a_read_waits_for_the_restart_of_its_node(variables, tmp_path, monkeypatch):
     with Cluster.from_env(request_timeout=60) as cluster:
         sessions = cluster.cache("sessions", str)
@@ -51,7 +96,7 @@ def test_localhost_with_a_secret_runs_alone_only_if_asked(variables):
 
 
 def test_a_single_replica_on_loopback_serves_clients(tmp_path, forked_nodes):
-    settings = {"hosts": free_entry(), "request_timeout": 60}
+    settings = {"hosts": free_entry(), "secret": new_secret(), "request_timeout": 60}
     with Cluster(data_dir=tmp_path, bootstrap_expect=1, **settings) as replica:
         replica.map("flags").put("sale", 7)
         with Cluster(**settings) as client:

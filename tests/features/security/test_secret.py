@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from coterie import Cluster, Config, CoterieError
+from coterie import AccessDenied, Cluster, Config, CoterieError
 from coterie.cli import commands, grpc
-from coterie.cli.client import Target, exchange, parse_address
+from coterie.cli.client import Target, exchange, parse_address, tls_of_flags
 from coterie.cli.output import CommandError, NoAnswer
 from coterie.proto.raft_messages import Header
 from coterie.testing import LocalCluster
@@ -61,6 +61,12 @@ def secured(tmp_path_factory: pytest.TempPathFactory):
         yield cluster["n1"], token
 
 
+@pytest.fixture(scope="module")
+def without_tokens():
+    with LocalCluster(1, secret=OLD, client_addr="127.0.0.1:0") as cluster:
+        yield cluster["n1"]
+
+
 @pytest.mark.smoke
 def test_every_port_refuses_another_secret_and_says_so(secured) -> None:
     addresses = secured[0].ref.addresses()
@@ -103,6 +109,27 @@ def test_a_scraper_needs_only_the_exported_files(secured, tmp_path: Path) -> Non
     request = urllib.request.Request(f"https://{node.ref.addresses()['http']}/metrics", headers={"Authorization": f"Bearer {token}"})
     with opener.open(request, timeout=TIMEOUT) as answer:
         assert b'coterie_tls_certificate_expiry_timestamp_seconds{certificate="node"}' in answer.read()
+
+
+@pytest.mark.parametrize("flags", [[], ["--role", "operate"], ["--role", "admin"]], ids=["read", "operate", "admin"])
+def test_an_exported_certificate_has_its_role_on_every_port(without_tokens, tmp_path: Path, flags: list[str]) -> None:
+    assert CliRunner().invoke(commands, ["tls", "export", str(tmp_path), *flags], env={"COTERIE_SECRET": OLD}).exit_code == 0
+    files = {"tls_ca": "ca.pem", "tls_cert": "client.pem", "tls_key": "client-key.pem"}
+    settings = {"tls_enable": True, "tls_server_name": "localhost"} | {name: str(tmp_path / file) for name, file in files.items()}
+    addresses, tls = without_tokens.ref.addresses(), tls_of_flags(settings)
+    http, rpc = (Target((parse_address(addresses[port]),), TIMEOUT, port == "grpc", tls) for port in ("http", "grpc"))
+    statuses = [exchange(http, http.addrs[0], "GET", path)[0] for path in ("/metrics", "/status", "/dead-letters", "/backup")]
+    assert statuses == [200, 200, 200 if flags else 403, 200 if "admin" in flags else 403]
+    assert "Members" in grpc.status(rpc, rpc.addrs[0])
+    with pytest.raises(DialError):
+        identify(addresses["raft"], Header("n2", "127.0.0.1:1"), TIMEOUT, tls)
+    with Cluster(hosts=f"127.0.0.1:{parse_address(addresses['client'])[1] - 4}", request_timeout=TIMEOUT, **settings) as client:
+        assert client.map("payout").get("bic") is None
+        with contextlib.nullcontext() if flags else pytest.raises(AccessDenied, match="tls export` with the role operate"):
+            client.map("payout").put("iban", "B")
+    if "admin" not in flags:
+        with pytest.raises(CommandError, match="tls export --role admin"):
+            rpc.post("leave", {"id": "n9"})
 
 
 def test_a_changed_secret_file_rotates_three_nodes_under_writes(tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from coterie import AccessDenied, Cluster, StorageError, Unreachable
+from coterie import AccessDenied, Cluster, Unreachable
 from coterie.transport.secret import new_secret
 from tests.support.ports import free_entry
 from tests.support.processes.commands import clusterctl
@@ -49,7 +49,7 @@ def data(monkeypatch):
 def python(data, monkeypatch):
     """An interpreter that other users may run."""
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join([str(ROOT), *(path for path in sys.path if path.endswith("-packages"))]))
-    for candidate in (sys.executable, f"/usr/bin/python3.{sys.version_info.minor}"):
+    for candidate in (sys.executable, os.path.realpath(sys.executable), f"/usr/bin/python3.{sys.version_info.minor}"):
         with contextlib.suppress(OSError, subprocess.CalledProcessError):
             subprocess.run([candidate, "-c", "import coterie, attrs"], check=True, **as_user(WEB))
             return candidate
@@ -71,7 +71,31 @@ def owners(directory):
     return {path.lstat().st_uid for path in directory.rglob("*")}
 
 
-def test_other_users_are_clients_of_their_own_site(data, python):
+@pytest.fixture
+def secret(monkeypatch):
+    """The settings that let other users in."""
+    monkeypatch.setenv("COTERIE_SECRET", new_secret())
+    monkeypatch.setenv("COTERIE_BOOTSTRAP_EXPECT", "1")
+
+
+@pytest.mark.long
+def test_without_a_secret_only_root_is_a_client(data, python, monkeypatch):
+    with service(python):
+        refused = subprocess.run([python, "-c", START + PUBLISH], check=False, stderr=subprocess.PIPE, **as_user(WEB))
+        assert "AccessDenied" in refused.stderr and "the same COTERIE_SECRET" in refused.stderr
+        with Cluster.from_env(request_timeout=60) as of_root:
+            assert of_root.publish("t", b"").seq == 2
+        assert clusterctl("probe", "ready", "--wait", "60s").returncode == 0
+        monkeypatch.delenv("COTERIE_HOSTS")
+        monkeypatch.delenv("COTERIE_DATA")
+        assert clusterctl("backup", str(data.parent / "backup"), "--data", str(data)).returncode == 0
+        assert clusterctl("lock", "--data", str(data), "nightly", "--", "true").returncode == 0
+        assert owners(data) == {SERVICE}
+        assert (data / "credential.json").stat().st_mode & 0o777 == 0o600
+
+
+@pytest.mark.long
+def test_other_users_are_clients_of_their_own_site(data, python, secret):
     with service(python):
         assert subprocess.run([python, "-c", START + PUBLISH], check=True, **as_user(WEB)).stdout == "2\n"
         with Cluster.from_env(request_timeout=60) as of_root:
@@ -79,7 +103,7 @@ def test_other_users_are_clients_of_their_own_site(data, python):
         assert owners(data) == {SERVICE}
         assert [path.stat().st_mode & 0o777 for path in (data, data / "node.sock")] == [0o700, 0o600]
         with pytest.raises(AccessDenied, match="this node has another data_dir"):
-            Cluster(hosts=os.environ["COTERIE_HOSTS"], data_dir=data.parent).start()
+            Cluster(hosts=os.environ["COTERIE_HOSTS"], secret=os.environ["COTERIE_SECRET"], data_dir=data.parent).start()
 
 
 def test_root_that_comes_first_creates_nothing(data):
@@ -89,8 +113,8 @@ def test_root_that_comes_first_creates_nothing(data):
     os.chown(data, SERVICE, SERVICE)
     with pytest.raises(Unreachable, match="Start that user's service, or run this as that user"):
         Cluster.from_env(request_timeout=0.1).start()
-    with pytest.raises(StorageError, match=r"run this as user nobody$"):
-        Cluster.from_env(secret=new_secret(), bootstrap_expect=1).start()
+    with pytest.raises(Unreachable, match="Start that user's service, or run this as that user"):
+        Cluster.from_env(secret=new_secret(), bootstrap_expect=1, request_timeout=0.1).start()
     assert clusterctl("run").stderr.endswith("run this as user nobody\n")
     assert list(data.iterdir()) == []
 
@@ -103,22 +127,22 @@ def test_root_can_try_a_program_in_the_folder_of_a_user(data, monkeypatch):
     assert run_script(START + PUBLISH, cwd=data.parent).stdout == "1\n"
 
 
-def test_one_host_runs_although_the_port_for_other_users_is_taken(data, caplog):
+def test_one_host_runs_although_the_port_for_root_is_taken(data, caplog):
     port = int(os.environ["COTERIE_HOSTS"].rpartition(":")[2]) + 4
     with socket.create_server(("127.0.0.1", port)), Cluster.from_env(request_timeout=60, isolation="thread") as cluster:
         assert cluster.publish("t", b"").seq == 1
-        eventually(lambda: "other Unix users can't use this node" in caplog.text)
+        eventually(lambda: "the programs of root can't use this node" in caplog.text)
 
 
 @pytest.mark.long
-def test_the_child_processes_of_another_user_reach_the_node(data, python):
+def test_the_child_processes_of_another_user_reach_the_node(data, python, secret):
     Path("app.py").write_text(START + IN_CHILD)
     with service(python):
         assert subprocess.run([python, "app.py"], check=True, **as_user(WEB)).stdout == "2\n"
 
 
 @pytest.mark.long
-def test_a_fork_that_gives_up_root_becomes_a_client(data, python):
+def test_a_fork_that_gives_up_root_becomes_a_client(data, python, secret):
     data.mkdir(mode=0o700)
     fork = f"if os.fork(): os.wait(); sys.exit()\nos.setuid({WEB})\n"
     assert subprocess.run([python, "-c", START + PUBLISH + fork + PUBLISH], check=True, **as_user(0)).stdout == "1\n2\n"

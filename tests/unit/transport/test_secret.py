@@ -217,7 +217,7 @@ def test_the_advice_to_export_a_certificate_says_that_it_gives_full_access() -> 
     anonymous.check_hostname, anonymous.verify_mode = False, ssl.CERT_NONE
     client = SecretTls(OLD)
     client.client = lambda: anonymous
-    with pytest.raises(TlsError, match=r"`coterie tls export`.*full access unless the nodes have an auth_file"):
+    with pytest.raises(TlsError, match=r"`coterie tls export`.*the role read unless you choose another"):
         handshake(node(), client)
 
 
