@@ -183,6 +183,6 @@ spec:
         accessModes: [ReadWriteOnce]
         resources:
           requests:
-            # Full default limits take 4 to 5 GiB, and a backup or a snapshot as much again. Raise it with COTERIE_BACKLOG_SIZE.
+            # Full default limits take about 10 GiB, and a backup or a snapshot as much again. Raise it with COTERIE_BACKLOG_SIZE.
             # Waiting tasks and results are on disk. See "Memory and disk" in docs/reference/limits.md.
-            storage: 10Gi
+            storage: 24Gi
