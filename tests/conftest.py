@@ -38,6 +38,10 @@ IMPATIENT: Final = frozenset({"chaos", "deploy", "interop", "upgrades"})  # thes
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
+# The tests may run on a platform, where the programs that they start would refuse a node for development.
+os.environ.pop("KUBERNETES_SERVICE_HOST", None)
+os.environ.pop("DYNO", None)
+
 # Shells ignore SIGINT for background jobs, and children inherit that. Tests that send SIGINT need the default.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -96,6 +96,10 @@ coterie runs a single node for development in /home/me/shop/.coterie, because CO
 - `coterie status` and the other commands find the node from the project's folder and its subfolders.
 - Keywords that describe production, such as `bootstrap_expect`, have no effect.
 
+In production, the next deploy would lose `.coterie`. So the start fails with `ConfigError` under Django's `DEBUG = False`, and where Kubernetes or Heroku
+has set `KUBERNETES_SERVICE_HOST` or `DYNO`. If you develop there, set `COTERIE_DEVELOPMENT=true`. Tests, `collectstatic` and a `data_dir` that you name are exempt.
+To keep the data, stop the application, move `.coterie` to a lasting place, and use it as the data directory of [one host](../operate/one-host.md).
+
 ## Settings in code and as flags
 
 A node also takes its settings as fields of `Config` in Python, or as flags of `coterie run`:

@@ -108,7 +108,8 @@ def ignored_variables(environ: Mapping[str, str], known: Collection[str]) -> lis
     Args:
         known: The variables of all commands.
     """
-    known = {*known, *environment.known_variables(SETTINGS)}  # also those of a service, which may run beside the node
+    # The variables of a service are known too, because it may run beside the node.
+    known = {*known, *environment.known_variables(SETTINGS), environment.DEVELOPMENT_VARIABLE}
     warnings = []
     for name in sorted(name for name in environ if name.startswith("COTERIE_") and name not in known):
         if environment.is_service_link(name, environ[name]):
@@ -196,12 +197,12 @@ def _run(config: Config, manager: ServiceManager, log: Log) -> None:
 def _run_once(config: Config, manager: ServiceManager, log: Log, over: threading.Event, stopped_by: list[str]) -> None:
     """Run the node until a signal arrives, or it must restart to repair its files."""
     from coterie.node.process.server import ServiceServer, stop_node
-    from coterie.node.process.serving import ServingSupervisor
+    from coterie.node.process.serving import StandaloneSupervisor
     from coterie.sdk.link.local import replacing
 
     try:
         with replacing(Path(config.data_dir)) if config.data_dir else contextlib.nullcontext():
-            node = ServingSupervisor.start(config)
+            node = StandaloneSupervisor.start(config)
             # For services on this machine.
             stop = partial(stop_node, node, ServiceServer.start(config, node)) if config.data_dir else node.stop
     except CoterieError as error:

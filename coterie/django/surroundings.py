@@ -12,11 +12,10 @@ import os
 import sys
 from typing import Final
 
+from coterie.actors.host_process.django_commands import BUILDS, TESTS, runs_command
 from coterie.actors.host_process.frame_names import expect
 from coterie.actors.host_process.frames import frames_of, in_test_runner, variables_of
 
-_TEST_COMMANDS: Final = (["test"], ["testserver"])
-_BUILD_COMMANDS: Final = (["collectstatic"], ["compress"], ["compilemessages"])
 _CELERY_SETTINGS: Final = ("broker_read_url", "broker_write_url", "broker_transport", "result_backend")
 _FAMILY_OF_TESTS: Final = "_COTERIE_FAMILY_OF_TESTS"  # a variable; see `pass_on_tests`
 
@@ -30,19 +29,12 @@ def runs_tests() -> bool:
     """Return whether this process runs tests, or loads the project for that."""
     if has_test_environment() or in_test_runner() or os.environ.get(_FAMILY_OF_TESTS) == _family():
         return True
-    return _runs_command(_TEST_COMMANDS)  # `manage.py test` loads the apps before it creates the runner
+    return runs_command(*TESTS)  # `manage.py test` loads the apps before it creates the runner
 
 
 def builds_files() -> bool:
     """Return whether this process runs a command of the build of an image."""
-    return _runs_command(_BUILD_COMMANDS)
-
-
-def _runs_command(commands: tuple[list[str], ...]) -> bool:
-    expect("django.core.management", "ManagementUtility.execute", "`manage.py test` may load apps with the real cluster", uses="self argv")
-    utilities = (frame for frame in frames_of("django.core.management") if frame.f_code.co_qualname == "ManagementUtility.execute")
-    callers = (variables_of(frame).get("self") for frame in utilities)
-    return any(getattr(caller, "argv", [])[1:2] in commands for caller in callers)
+    return runs_command(*BUILDS)
 
 
 def pass_on_tests() -> None:

@@ -55,6 +55,7 @@ class Welcome:
         settings: The settings of the node, if some differ.
         problem: Why no node can start with the settings of the process, or "".
         mirror_reader: The number under which the process counts its hits in the cache's mirror. None: it gets no mirror.
+        lacks: The protections that the node lacks, if it is a standalone node. See `config.protections`.
         has_cache, has_classes, has_short_state: Always true. Only a process of the oldest supported release reads them.
     """
 
@@ -65,6 +66,7 @@ class Welcome:
     settings: dict[str, Any] | None = attrs.field(default=None, repr=False)
     problem: str = ""
     mirror_reader: int | None = None
+    lacks: tuple[str, ...] = ()
     has_cache: bool = True
     has_classes: bool = True
     has_short_state: bool = True
@@ -278,7 +280,7 @@ class ClientWelcome:
         history: Changes when the cluster is restored or replaced. Revisions and sequence numbers are comparable only within one history.
         index: The index of a command of the shared state that is applied.
         time: The node's clock, in seconds since the epoch.
-        has_classes: As in `Welcome`.
+        lacks, has_classes: As in `Welcome`.
     """
 
     protocol: int
@@ -288,6 +290,7 @@ class ClientWelcome:
     history: str
     index: int
     time: float
+    lacks: tuple[str, ...] = ()
     has_classes: bool = True
 
 

@@ -16,6 +16,7 @@ from typing import Any
 import coterie.node.gocluster  # noqa: F401
 from coterie.actors.config import Config, has_own_credential
 from coterie.actors.config.hosts import parse_hosts
+from coterie.actors.config.protections import lacking_in
 from coterie.actors.errors import BindFailed
 from coterie.actors.host_process import forks
 from coterie.actors.host_process.imports import IMPORTING
@@ -28,6 +29,8 @@ from coterie.transport.addresses import parse_address
 
 class ServingSupervisor(Supervisor):
     """A `Supervisor` that opens `Config.client_addr`. All nodes use this class."""
+
+    is_standalone = False
 
     @classmethod
     def start(cls, *args: Any, **kwargs: Any) -> Any:
@@ -55,11 +58,17 @@ class ServingSupervisor(Supervisor):
             from coterie.node.process.client_port import open_port
 
         try:
-            open_port(self.config, self._ref, self._components)
+            open_port(self.config, self._ref, self._components, lacking_in(self.config) if self.is_standalone else ())
         except BindFailed as error:
             if not _is_only_for_root(self.config):
                 raise
             self.log.warning("the programs of root can't use this node, unless root runs it: %s", error)
+
+
+class StandaloneSupervisor(ServingSupervisor):
+    """The supervisor of `coterie run`, which never takes the settings of a service."""
+
+    is_standalone = True
 
 
 def _is_only_for_root(config: Config) -> bool:

@@ -15,6 +15,7 @@ import pykka
 
 from coterie import __version__
 from coterie.actors.config import project
+from coterie.actors.config.protections import refuse_weaker
 from coterie.actors.errors import (
     CoterieError,
     StorageError,
@@ -91,6 +92,7 @@ class LocalRoute:
             try:
                 if is_unsupported(version := welcome.get(timeout=patience).version):
                     raise VersionMismatch(unsupported(f"the node {self._config.node_id}", version, __version__))
+                refuse_weaker(self._config, self._config.node_id, welcome.get().lacks)
                 return connection, welcome.get(), self._connect_directly()
             except (Unreachable, pykka.ActorDeadError) as error:
                 connection.close()

@@ -19,7 +19,7 @@ from channels.layers import get_channel_layer
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 
-settings.configure(INSTALLED_APPS=["coterie.django"], CHANNEL_LAYERS={"default": {"BACKEND": "coterie.django.ChannelLayer"}})
+settings.configure(DEBUG=True, INSTALLED_APPS=["coterie.django"], CHANNEL_LAYERS={"default": {"BACKEND": "coterie.django.ChannelLayer"}})
 django.setup()
 
 from channels.testing import WebsocketCommunicator  # noqa: E402

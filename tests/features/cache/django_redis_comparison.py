@@ -159,7 +159,9 @@ def main() -> None:
     shared = {"KEY_PREFIX": "p*", "OPTIONS": {"CLIENT_CLASS": "django_redis.client.DefaultClient"}}
     ours = shared | {"BACKEND": "coterie.django.Cache", "LOCATION": "coterie://"}
     theirs = shared | {"BACKEND": "django_redis.cache.RedisCache", "LOCATION": f"unix://{sys.argv[1]}"}
-    settings.configure(INSTALLED_APPS=["coterie.django"], COTERIE={"REQUEST_TIMEOUT": 60}, CACHES={"default": ours, "redis": theirs})
+    settings.configure(
+        DEBUG=True, INSTALLED_APPS=["coterie.django"], COTERIE={"REQUEST_TIMEOUT": 60}, CACHES={"default": ours, "redis": theirs}
+    )
     django.setup()
     warnings.simplefilter("ignore", DeprecationWarning)  # of redis-py, for hmset and setex
     django.test.utils.setup_test_environment()

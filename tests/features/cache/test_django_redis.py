@@ -34,7 +34,7 @@ from django.conf import settings
 options = {"CLIENT_CLASS": "django_redis.client.DefaultClient", "PASSWORD": "", "CONNECTION_POOL_KWARGS": {"decode_responses": True}}
 ours = {"BACKEND": "coterie.django.Cache", "LOCATION": "coterie://"}
 aliases = {"default": ours, "text": ours | {"LOCATION": ["coterie:///1"], "OPTIONS": options}}
-settings.configure(INSTALLED_APPS=["coterie.django"], COTERIE={"REQUEST_TIMEOUT": 60}, CACHES=aliases)
+settings.configure(DEBUG=True, INSTALLED_APPS=["coterie.django"], COTERIE={"REQUEST_TIMEOUT": 60}, CACHES=aliases)
 django.setup()
 django.test.utils.setup_test_environment()
 

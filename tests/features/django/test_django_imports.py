@@ -18,6 +18,7 @@ import os, sys, django
 from django.conf import settings
 
 settings.configure(
+    DEBUG=True,
     INSTALLED_APPS=["coterie.django"],
     DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}},
     CACHES={"default": {"BACKEND": "coterie.django.Cache", "LOCATION": "coterie:///pages"}},

@@ -13,7 +13,7 @@ from django.conf import settings
 from django.db import transaction
 from coterie import Cluster, UnknownTask
 
-settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}})
+settings.configure(DEBUG=True, DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}})
 django.setup()
 cluster = Cluster.from_env()
 

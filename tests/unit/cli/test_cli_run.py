@@ -179,7 +179,7 @@ class FakeNode:
 @pytest.fixture
 def node(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeNode]:
     node = FakeNode()
-    monkeypatch.setitem(sys.modules, "coterie.node.process.serving", types.SimpleNamespace(ServingSupervisor=node))
+    monkeypatch.setitem(sys.modules, "coterie.node.process.serving", types.SimpleNamespace(StandaloneSupervisor=node))
     before = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT)}
     root = logging.getLogger()
     handlers, level = root.handlers[:], root.level
@@ -273,7 +273,7 @@ class Node:
         {meanwhile or "pass"}
         print("stopping", flush=True)
         threading.Event().wait()
-sys.modules["coterie.node.process.serving"] = types.SimpleNamespace(ServingSupervisor=Node())
+sys.modules["coterie.node.process.serving"] = types.SimpleNamespace(StandaloneSupervisor=Node())
 from coterie import cli
 cli.main(["run", "--id", "n1"])
 """

@@ -1,4 +1,5 @@
 SECRET_KEY = "only for tests"
+DEBUG = True
 INSTALLED_APPS = ["django_celery_beat", "coterie.django"]
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "diary.sqlite3", "OPTIONS": {"timeout": 60}}}
 MIGRATION_MODULES = {"django_celery_beat": None}  # creating the tables at once is faster

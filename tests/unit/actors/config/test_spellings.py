@@ -106,12 +106,12 @@ def test_a_directory_that_has_the_literal_name_stays_in_use(tmp_path, monkeypatc
 
 def test_a_variable_that_sets_nothing_gets_a_warning():
     names = ("COTERIE_DATA_DIR", "COTERIE_BOOTSRAP", "COTERIE_MAX_PAYLOAD", "COTERIE_ID", "COTERIE_ADDR", "COTERIE_SERVICE_HOST", "HOME")
-    names += ("COTERIE_CACHESIZE", "COTERIE_DEVELOPMENT")
+    names += ("COTERIE_CACHESIZE", "COTERIE_DEVELOPMENT", "COTERIE_ON_LEADER_CHANGE")
     assert ignored_variables(dict.fromkeys(names, "1"), variables()) == [
         "COTERIE_BOOTSRAP is ignored: use COTERIE_BOOTSTRAP",
         "COTERIE_CACHESIZE is ignored: use COTERIE_CACHE_SIZE",
         "COTERIE_DATA_DIR is ignored: use COTERIE_DATA",
-        "COTERIE_DEVELOPMENT is ignored: only `Config` in Python has the setting development",
+        "COTERIE_ON_LEADER_CHANGE is ignored: only `Config` in Python has the setting on_leader_change",
     ]
 
 
