@@ -10,7 +10,7 @@ import datetime
 from typing import Final
 
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, padding
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_pem_private_key
@@ -18,7 +18,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, ObjectIdentifier, PublicK
 
 from coterie.transport.certificate_ids import is_dns_name, node_ids, node_uri
 from coterie.transport.errors import TlsFileError
-from coterie.transport.tls_settings import Issuer, TlsRole, TlsSettings
+from coterie.transport.tls_settings import TlsRole, TlsSettings
 
 # gRPC brings BoringSSL, which supports less than OpenSSL, and reports no reason.
 _GRPC_VERIFIES: Final = frozenset({"RSA", "secp256r1", "secp384r1"})  # in a handshake
@@ -118,39 +118,8 @@ def check_key(settings: TlsSettings, leaf: x509.Certificate, data: bytes) -> Non
         raise TlsFileError("key", settings.key, f"does not match the certificate in {settings.cert!r}: give the key that it was issued for")
 
 
-def authority_of(chain: list[x509.Certificate], ca: bytes) -> x509.Certificate | None:
-    """Return the authority in `ca` that vouches for a chain, or None.
-
-    It either issued the last certificate of the chain, or is itself part of the chain. If there are several, we return the one that expires
-    last.
-    """
-    found = [authority for authority in x509.load_pem_x509_certificates(ca) if _issued(chain[-1], authority) or authority in chain]
-    return max(found, key=lambda authority: authority.not_valid_after_utc, default=None)
-
-
-def issuers_of(settings: TlsSettings, chain: list[x509.Certificate], ca: bytes, role: TlsRole) -> tuple[Issuer, ...]:
-    """Return the CAs above a certificate, beginning with its issuer.
-
-    Like OpenSSL, this prefers the certificates in `ca`, and never returns from them to those of `chain`.
-    """
-    trusted = x509.load_pem_x509_certificates(ca) if ca else []
-    path = chain[:1]
-    issuers: list[Issuer] = []
-    while path[-1].issuer != path[-1].subject:
-        is_trusted = path[-1] in trusted
-        candidates = [each for each in trusted + ([] if is_trusted else chain) if each not in path and _issued(path[-1], each)]
-        if not candidates:
-            break
-        found = max(candidates, key=lambda each: (each in trusted, each.not_valid_after_utc))
-        path.append(found)
-        file = settings.ca if found in trusted else settings.cert
-        # Peers verify no further than the first certificate that they trust.
-        flaw = "" if is_trusted else _flaw_of_issuer(settings, found, role)
-        issuers.append(Issuer(found.subject.rfc4514_string(), file, found.not_valid_before_utc, found.not_valid_after_utc, flaw))
-    return tuple(issuers)
-
-
-def _flaw_of_issuer(settings: TlsSettings, issuer: x509.Certificate, role: TlsRole) -> str:
+def flaw_of_issuer(settings: TlsSettings, issuer: x509.Certificate) -> str:
+    """Return why the extensions of a CA keep it from vouching for a node, or ""."""
     try:
         constraints = _extension(issuer, x509.BasicConstraints)
         usage = _extension(issuer, x509.KeyUsage)
@@ -158,7 +127,7 @@ def _flaw_of_issuer(settings: TlsSettings, issuer: x509.Certificate, role: TlsRo
         return ""
     if (constraints is not None and not constraints.ca) or (usage is not None and not usage.key_cert_sign):
         return "may not sign certificates, by its basic constraints or its key usage"
-    if missing := _missing_uses(settings, issuer, role):
+    if missing := _missing_uses(settings, issuer, "node"):
         return f"has an extended key usage that lacks {' and '.join(missing)}"
     return ""
 
@@ -202,14 +171,6 @@ def _grpc_verifies_signature(certificate: x509.Certificate) -> bool:
     if isinstance(scheme, padding.PSS):
         return isinstance(digest, (hashes.SHA256, hashes.SHA384, hashes.SHA512)) and scheme._salt_length == digest.digest_size
     return digest is None or not digest.name.startswith("sha3-")
-
-
-def _issued(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
-    try:
-        certificate.verify_directly_issued_by(authority)
-    except ValueError, TypeError, InvalidSignature:  # another authority issued the certificate
-        return False
-    return True
 
 
 def _utc(moment: datetime.datetime) -> str:

@@ -44,7 +44,7 @@ class TlsFiles:
     Attributes:
         not_before, not_after: From when to when our own certificate is valid.
         ca_not_before, ca_not_after: The validity of the issuer that expires first. Without issuers, of the CA that expires last.
-        issued_by_ca: Whether a CA in `ca` issued our certificate. If not, other nodes with the same CAs refuse it.
+        chain_problem: Why peers with the same CAs refuse our certificate, or "".
         grpc_problem: Why gRPC between nodes fails with our certificate, or "".
         issuers: The CAs above our certificate, as far as the files contain them.
     """
@@ -57,7 +57,7 @@ class TlsFiles:
     not_after: datetime.datetime | None = None
     ca_not_before: datetime.datetime | None = None
     ca_not_after: datetime.datetime | None = None
-    issued_by_ca: bool = True
+    chain_problem: str = ""
     grpc_problem: str = ""
     issuers: tuple[Issuer, ...] = ()
 
@@ -194,19 +194,12 @@ class Tls:
         files, problems = self.state.files, []
         if self._problem:
             problems.append(f"TLS of {self._name}: the changed files cannot be used, so the old files remain in use: {self._problem}")
-        if not files.issued_by_ca:
-            problems.append(
-                f"TLS of {self._name}: no CA in {self.settings.ca} issued the certificate in {self.settings.cert}: "
-                "nodes with the same CAs refuse it"
-            )
+        if files.chain_problem:
+            problems.append(f"TLS of {self._name}: {files.chain_problem}")
         if files.grpc_problem:
             problems.append(f"TLS of {self._name}: other nodes can't work with this one, because {self.settings.cert} {files.grpc_problem}")
         periods = [(f"the certificate in {self.settings.cert}", files.not_before, files.not_after)]
-        for issuer in files.issuers:
-            what = f"the CA in {issuer.path} ({issuer.subject})"
-            periods.append((what, issuer.not_before, issuer.not_after))
-            if issuer.flaw:
-                problems.append(f"TLS of {self._name}: {what} {issuer.flaw}: peers refuse this node; get its certificate from another CA")
+        periods += [(f"the CA in {issuer.path} ({issuer.subject})", issuer.not_before, issuer.not_after) for issuer in files.issuers]
         if not files.issuers:
             periods.append((f"the CA in {self.settings.ca}", files.ca_not_before, files.ca_not_after))
         for what, begin, end in periods:
@@ -275,7 +268,8 @@ class Tls:
     def _read(self, number: int) -> TlsState:
         settings, role = self.settings, self._role
         files = read_files(settings, self._clock(), role)
-        state = self._state(number, files, lambda for_server: _context(settings, files, for_server))
+        checked = _with_chain(settings, files) if role == "node" and files.chain else files
+        state = self._state(number, checked, lambda for_server: _context(settings, files, for_server))
         # OpenSSL has read the certificate and the key from the files again, so check that they have not changed meanwhile.
         if read_files(settings, self._clock(), role) != files:
             raise TlsFileError("cert", settings.cert, "is being replaced at the moment: the node will read it again")
@@ -343,13 +337,6 @@ def read_files(settings: TlsSettings, now: datetime.datetime, role: TlsRole = "n
     certificates.check_purpose(settings, leaf, role)
     certificates.check_key(settings, leaf, key)
     certificates.check_id(settings, leaf)
-    authority = certificates.authority_of(ours, ca) if ca else None
-    issuers = certificates.issuers_of(settings, ours, ca, role)
-    if issuers:
-        first = min(issuers, key=lambda issuer: issuer.not_after)
-        begins, ends = first.not_before, first.not_after
-    elif authority is not None:
-        begins, ends = authority.not_valid_before_utc, authority.not_valid_after_utc
     return TlsFiles(
         ca,
         chain,
@@ -359,10 +346,23 @@ def read_files(settings: TlsSettings, now: datetime.datetime, role: TlsRole = "n
         leaf.not_valid_after_utc,
         begins,
         ends,
-        not ca or authority is not None,
-        certificates.problem_of_grpc(settings, ours, authority) if role == "node" else "",
-        issuers,
+        grpc_problem=certificates.problem_of_grpc(settings, ours, None) if role == "node" else "",
     )
+
+
+def _with_chain(settings: TlsSettings, files: TlsFiles) -> TlsFiles:
+    """Add what a handshake tells about a node's chain. Raises TlsFileError."""
+    from coterie.transport import certificates, chain_check
+
+    def new_context(ca: bytes, for_server: bool) -> ssl.SSLContext:
+        return _context(settings, attrs.evolve(files, ca=ca), for_server)
+
+    issuers, authority, problem = chain_check.check_chain(settings, files.chain, files.ca, new_context)
+    grpc_problem = certificates.problem_of_grpc(settings, certificates.load("cert", settings.cert, files.chain), authority)
+    files = attrs.evolve(files, issuers=issuers, chain_problem=problem, grpc_problem=grpc_problem)
+    if first := min(issuers, key=lambda issuer: issuer.not_after, default=None):
+        return attrs.evolve(files, ca_not_before=first.not_before, ca_not_after=first.not_after)
+    return files
 
 
 def _read(setting: str, path: str) -> bytes:

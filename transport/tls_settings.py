@@ -43,11 +43,9 @@ class Issuer:
 
     Attributes:
         path: The file that contains its certificate.
-        flaw: Why it can't vouch for our certificate at any time, or "".
     """
 
     subject: str
     path: str
     not_before: datetime.datetime
     not_after: datetime.datetime
-    flaw: str

@@ -54,11 +54,12 @@ class Authority:
         issuer: Authority | None = None,
         uses: tuple[Any, ...] = (),
         is_ca: bool = True,
+        path_length: int | None = None,
     ) -> None:
         self.key = ec.generate_private_key(ec.SECP256R1())
         self.name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
         issuer = issuer or self
-        builder = issuer._builder(self.name, self.key, begins, ends).add_extension(x509.BasicConstraints(is_ca, None), True)
+        builder = issuer._builder(self.name, self.key, begins, ends).add_extension(x509.BasicConstraints(is_ca, path_length), True)
         if uses:
             builder = builder.add_extension(x509.ExtendedKeyUsage(uses), False)
         self.pem = builder.sign(issuer.key, SHA256()).public_bytes(Encoding.PEM)

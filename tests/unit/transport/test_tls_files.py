@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from coterie.transport.errors import TlsFileError
 from coterie.transport.tls import Tls, read_files
@@ -287,3 +288,37 @@ def test_certificates_that_no_peer_checks_cause_no_warning(tmp_path: Path) -> No
     assert below(tmp_path / "trusted itself", middle, root.pem + middle.pem + unrelated.pem, b"").warnings() == ()
     for_servers = Authority("public", ends=YEAR, issuer=root, uses=(SERVER,))
     assert below(tmp_path / "no client", for_servers, None, for_servers.pem + unrelated.pem).warnings() == ()
+
+
+def test_a_chain_that_is_longer_than_its_root_allows_causes_a_warning(tmp_path: Path) -> None:
+    root = Authority(ends=YEAR, path_length=0)
+    middle = Authority("services", ends=YEAR, issuer=root)
+    (text,) = below(tmp_path, middle, root.pem, middle.pem).warnings()
+    assert "path length constraint exceeded" in text and "cert.pem" in text and "ca.pem" in text
+
+
+@pytest.mark.parametrize("mutual", [True, False])
+def test_a_certificate_for_any_usage_alone_causes_a_warning(tmp_path: Path, authority: Authority, mutual: bool) -> None:
+    pair = authority.issue(uses=(ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE,))
+    (text,) = watched(Files(tmp_path, authority.pem if mutual else None, pair)).warnings()
+    assert "unsuitable certificate purpose" in text and "cert.pem" in text
+
+
+def test_intermediates_may_come_in_any_order(tmp_path: Path) -> None:
+    root = Authority("root", ends=YEAR)
+    upper = Authority("upper", ends=YEAR, issuer=root)
+    lower = Authority("lower", ends=YEAR, issuer=upper)
+    assert below(tmp_path, lower, root.pem, upper.pem + lower.pem).warnings() == ()
+
+
+def test_a_missing_intermediate_causes_a_warning_although_the_root_is_sent(tmp_path: Path) -> None:
+    root = Authority("root", ends=YEAR)
+    (text,) = below(tmp_path, Authority("services", ends=YEAR, issuer=root), root.pem, root.pem).warnings()
+    assert "issued the certificate in" in text
+
+
+def test_without_a_ca_every_intermediate_counts_for_the_expiry(tmp_path: Path) -> None:
+    upper = Authority("upper", ends=100 * HOUR, issuer=Authority("root", ends=YEAR))
+    lower = Authority("lower", ends=YEAR, issuer=upper)
+    tls = below(tmp_path, lower, None, lower.pem + upper.pem)
+    assert tls.expiries()["ca"] == pytest.approx((now() + 100 * HOUR).timestamp(), abs=60)
