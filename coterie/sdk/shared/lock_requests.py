@@ -251,6 +251,8 @@ class LockRequests:
                     self.holder.lose(item, "its lease has ended, or an operator broke the lock")
                 else:
                     self._ask_anew(item)
+        if message.snapshot:
+            self._end_earlier_turns(message.skipped)
         # A snapshot may be older than an answer, so each difference is checked with the node.
         for item in tuple(self._items.values()) if message.snapshot else ():
             if item.token and owned.get(item.number, ("", 0))[1] != item.token:
@@ -263,6 +265,16 @@ class LockRequests:
                     self._release(number, name)
             elif token and not item.token:
                 self._granted(item, token)
+
+    def _end_earlier_turns(self, skipped: int) -> None:
+        """Give up the turns that began before the latest restore or recovery.
+
+        The backup may list this process as their holder, but its instances and grants are ahead of the backup.
+        """
+        for item in tuple(self._items.values()):
+            # A restore raises `skipped` beyond the tokens from before it, and each later token is higher still.
+            if item.name.startswith((PREFIX, KEYS)) and 0 < item.token <= skipped and item.entered is None:
+                self.holder.lose(item, "the cluster was restored or recovered")
 
     # -- releasing a lock -------------------------------------------------------------------------------------------------------
 
