@@ -67,6 +67,13 @@ NODE_WAITS: Final = Kind(
     "This node can't vote or store entries yet.",
     "Start the other voters, or free space on its disk, as the warning says.",
 )
+NODE_BEHIND: Final = Kind(
+    "node_behind",
+    CLUSTER,
+    WARNING,
+    "A node is too far behind to answer reads, so it is unready.",
+    "Check its CPU limit, its disk and its handler of commands, or lower the load.",
+)
 FOUNDING: Final = Kind(
     "founding",
     CLUSTER,

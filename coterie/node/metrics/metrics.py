@@ -43,6 +43,7 @@ PROBLEMS: Final = (
     "settings_refused",
     "leader_unreachable",
     "ports_closed",
+    "node_behind",
     "clock_skew",
     "old_version",
     "damaged",
