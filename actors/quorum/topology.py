@@ -42,12 +42,13 @@ META_GROUP = "group"
 META_SAW = "saw"  # With `hosts`, the value is a cluster that this member knows of, although it has no log.
 META_CUT_OFF = "cut_off"  # The value is the term whose leader this member can't reach over gRPC.
 META_ARCHIVE = "archive"  # The value is a digest of the setting `archive`. The key is missing without an archive.
+META_RESTORED = "restored"  # A restored node has this key while it looks for another cluster. The value identifies its directory.
 NO_CLUSTER = "new"
 SOME_CLUSTER = "?"
 # The roster does not contain these keys of the metadata.
 TRANSIENT = frozenset(
     {META_UNFIT, META_READS, META_LEADS, META_DIRECTORY, META_CLUSTER, META_WANTS, META_EXPECT, META_FOUNDER, META_PROMISES, META_CUT_OFF}
-    | {META_GROUP, META_SAW, META_CACHE, META_DAMAGED, META_PACE, META_STOPPING, META_ARCHIVE}
+    | {META_GROUP, META_SAW, META_CACHE, META_DAMAGED, META_PACE, META_STOPPING, META_ARCHIVE, META_RESTORED}
 )
 LIVE = ("alive", "suspect")
 # Detection takes this many heartbeat timeouts: one until a leader steps down, two until its followers forget it, and a margin.

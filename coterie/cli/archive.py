@@ -94,6 +94,14 @@ def join(url: str, name: str | None, at: int | None, scratch: IO[bytes]) -> tupl
         return lineage.name, reading.join(lineage, at, scratch)
 
 
+def names_of_lineages(url: str, name: str | None) -> list[str]:
+    """Return all lineages of an archive in which `join` will find the one with `name`."""
+    from coterie.node.archive.lineage import lineages
+
+    with _as_command_errors():
+        return lineages(_open(url, name).store)
+
+
 def check(url: str, name: str | None, output: str | None) -> bool:
     """Check one lineage or all, print the result, and return whether they are sound."""
     import tempfile

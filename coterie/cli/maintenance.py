@@ -523,6 +523,7 @@ def restore(
     from coterie.node.archive.lineage import iso
     from coterie.node.maintenance.backup import restore
     from coterie.node.maintenance.configuration import check_among, peers_document
+    from coterie.node.maintenance.restore_mark import RestoreMark
 
     configuration = _read_peers(peers) if peers is not None else _single_server(id, str(raft_addr))
     from_archive = _names_archive(file, at, lineage)
@@ -530,13 +531,15 @@ def restore(
     joined: Joined | None = None
     with _as_command_errors():
         check_among(id, configuration)
+        # The nodes of --peers get no mark, because each would take the others for another cluster.
+        mark = RestoreMark.now(archive.names_of_lineages(file, lineage) if from_archive else ()) if peers is None else None
         try:
             with _temporary_copy() if from_archive else _open_backup(file) as content, Progress() as tell:
                 if from_archive:
                     lineage, joined = archive.join(file, lineage, moment, content)
                 verified = joined.verified if joined is not None else _verify(content)
                 tell("restoring")
-                made = restore(verified, data_dir, repl_buffer_dir, id, configuration, not deliver_again, skip_missed_runs)
+                made = restore(verified, data_dir, repl_buffer_dir, id, configuration, not deliver_again, skip_missed_runs, mark)
         except OSError as error:
             raise CommandError(f"{file}: {error.strerror}; give a backup that you can read") from None
     as_of = verified.header.as_of or verified.header.created
