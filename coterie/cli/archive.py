@@ -95,7 +95,7 @@ def join(url: str, name: str | None, at: int | None, scratch: IO[bytes]) -> tupl
 
 
 def names_of_lineages(url: str, name: str | None) -> list[str]:
-    """Return all lineages of an archive in which `join` will find the one with `name`."""
+    """Return all lineages of an archive. Fails as `join` does for a wrong `name`."""
     from coterie.node.archive.lineage import lineages
 
     with _as_command_errors():

@@ -122,7 +122,7 @@ class LagWatch:
         return self._components.replication.last_command(channel, topology.leader_id, LEADER_TIMEOUT)
 
     def check(self, now: float, has_caught_up: bool) -> None:
-        """Call this several times a second. `has_caught_up` refers to the node's start."""
+        """Update `reason`. `has_caught_up` refers to the node's start."""
         if now < self._check_at:
             return
         self._check_at = now + CHECK_EVERY

@@ -1,4 +1,4 @@
-"""The mark of a directory that was restored, and whose node has not served since."""
+"""The mark of a restored directory whose node has not served yet."""
 
 from __future__ import annotations
 
