@@ -37,6 +37,7 @@ class Target(NamedTuple):
         token: The token to send, or "" for none.
         local: Whether a node of this machine has named the address as its own.
         tls_of_others: Replaces `tls` for other nodes.
+        own_token: Replaces `token`. It returns the current token of one host, which changes at each start.
         serving: Holds the node that has served the last `get` or `post`, if any. With None, these don't look for a ready node.
     """
 
@@ -48,6 +49,7 @@ class Target(NamedTuple):
     local: bool = False
     tls_of_others: Tls | None = None
     serving: list[Address] | None = None
+    own_token: Callable[[], str] | None = None
 
     def at(self, addr: str) -> Target:
         """Return the target for another node of the same cluster."""
@@ -70,12 +72,13 @@ class Target(NamedTuple):
         from coterie.transport.addresses import is_loopback
 
         verified = self.local or (self.tls is not None and not self.tls.settings.skip_verify)
-        if self.token and not verified and not is_loopback(addr[0]):
+        token = self.token if self.own_token is None else self.own_token()
+        if token and not verified and not is_loopback(addr[0]):
             raise CommandError(
                 f"--token-file: the token is not sent to {format_address(addr)}, because the identity of that node is not verified: "
                 "give --tls-enable and --tls-ca, and omit --tls-skip-verify"
             )
-        return self.token
+        return token
 
     def first_answer(self, ask: Callable[[Address], T], repeatable: bool) -> T:
         """Call `ask` with one address after the other, until a node answers.

@@ -1,7 +1,9 @@
 """One host needs two variables, and a replica never takes itself for one."""
 
+import contextlib
 import ipaddress
 import json
+import sys
 
 import pytest
 
@@ -49,6 +51,15 @@ def test_a_command_needs_the_data_directory(variables, tmp_path, monkeypatch, is
         assert commands.clusterctl("probe", "ready", "--wait", "60s").returncode == 0
         assert commands.clusterctl("raft", "--data", data, "--mgmt-proto", "grpc").returncode == 0
         assert commands.clusterctl("lock", "--data", data, "nightly", "--", "true").returncode == 0
+
+
+def test_coterie_ui_outlasts_a_restart_of_the_node(variables):
+    with contextlib.ExitStack() as stack:
+        with Cluster.from_env(request_timeout=60, isolation="thread"):
+            stack.callback((ui := commands.Program(sys.executable, "-m", "coterie", "ui", "--timeout", "60s")).kill)
+            page, _, token = ui.wait_line("#token=", 60).partition("#token=")
+        with Cluster.from_env(request_timeout=60, isolation="thread"):
+            assert fetch(f"{page}status", timeout=60, headers={"Authorization": f"Bearer {token}"})[0] == 200
 
 
 def test_lasting_tokens_need_no_secret_and_the_own_one_changes(variables, tmp_path):
