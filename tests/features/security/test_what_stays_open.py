@@ -19,6 +19,7 @@ import pytest
 from coterie import Cluster
 from coterie.proto.gossip_codec import encode_packet
 from coterie.proto.gossip_messages import Ping
+from coterie.proto.gossip_stream import ENCRYPT
 from coterie.transport.addresses import parse_address
 from coterie.transport.tokens import line_of, new_token
 from tests.features.security.test_access import GRPC, HTTP
@@ -31,7 +32,7 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.skipif(os.geteuid() != 0 or sys.platform != "linux", reason="only root can act as another user")
 
 NOBODY, TIMEOUT, TOKEN = 65534, 60, new_token()
-TLS_ALERT = b"\x15\x03"
+REFUSALS = (b"\x15\x03", bytes([ENCRYPT]))  # These begin an alert of TLS, and an error under a gossip key.
 PAGE_AND_PROBES = {"GET /", "GET /healthz", "GET /livez", "GET /readyz"}
 OPEN_TO_OTHER_USERS = {
     "one host": {*PAGE_AND_PROBES, "GET /metrics"},
@@ -116,7 +117,7 @@ def open_streams(user, addresses):
         with contextlib.suppress(ConnectionError), connect_as(user, addresses[port]) as sock:
             sock.sendall(WHOLE[port])
             answer = sock.recv(1 << 16)
-            if answer and not answer.startswith(TLS_ALERT):
+            if answer and not answer.startswith(REFUSALS):
                 found.add(port)
     return found
 
