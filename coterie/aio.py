@@ -45,6 +45,7 @@ from coterie.actors.messages import (
     TransferLeadership,
     Write,
 )
+from coterie.actors.messages.fields import to_age
 from coterie.actors.messages.requests import RegisterOptions
 from coterie.actors.pending_publishes import may_use_reserve
 from coterie.actors.runtime import LightFuture, gather, run_in_thread
@@ -344,7 +345,7 @@ class AsyncCluster(AsyncNaming, ClusterBase):
 
         Only the leader can do this. See `Cluster.set_retention`.
         """
-        await self._ask(SetRetention(Retention(pattern, records, size, age), timeout))
+        await self._ask(SetRetention(Retention(pattern, records, size, to_age(age)), timeout))
 
     async def dead_letters(
         self, topic: str | None = None, limit: int = 100, *, before: int | None = None, timeout: Duration | None = None

@@ -42,6 +42,7 @@ from coterie.actors.messages import (
     TransferLeadership,
     Write,
 )
+from coterie.actors.messages.fields import to_age
 from coterie.actors.messages.requests import RegisterOptions
 from coterie.actors.runtime.durations import Duration
 from coterie.durable.caller.naming import Naming
@@ -410,14 +411,14 @@ class Cluster(Naming, ClusterBase):
             pattern: A topic, or a pattern with `*` and `?`. If several patterns match a topic, the longest pattern applies.
             records: The number of records to keep in each topic.
             size: The bytes to keep in each topic, such as "512MB".
-            age: The time after which records are removed, such as "7d". 0 means no limit.
+            age: The time after which records are removed, such as "7d". It needs a unit, except for 0, which means no limit.
 
         Raises:
             NotLeader: This node does not lead. The error contains the leader's address.
             InvalidRequest: An argument is invalid.
             NoQuorum: No quorum answered.
         """
-        self.__link(timeout).ask(SetRetention(Retention(pattern, records, size, age), timeout))
+        self.__link(timeout).ask(SetRetention(Retention(pattern, records, size, to_age(age)), timeout))
 
     def dead_letters(
         self, topic: str | None = None, limit: int = 100, *, before: int | None = None, timeout: Duration | None = None

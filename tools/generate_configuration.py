@@ -132,6 +132,8 @@ Spaces and quotes around a setting are removed, except around `node_id` and `dea
 | name | `"orders"`, a member of `class Topic(str, Enum)` | Every subclass of `str` means its text. A `message_id` or `session` may be a `UUID`. |
 | retention rules | `audit: bytes=5GB; logs.*: age=1d`, `{"audit": {"bytes": "5GB"}}` | A line break also ends a rule. `# ` begins a comment. |
 
+`archive_keep`, `retain_age` and the `age` of a retention rule delete data, so they take no bare number other than 0.
+
 Files with certificates, keys, tokens or seeds may be in UTF-8, UTF-16 or a Windows code page, with any line ends.
 JSON for `--peers` and `map put` must be in UTF-8 or UTF-16. `coterie publish` sends a file's bytes unchanged.
 """

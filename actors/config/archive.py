@@ -17,6 +17,8 @@ KEY_SETTINGS: Final = ("archive_key", "archive_key_file")
 KEY_RULE: Final = f"a key of at least {KEY_LENGTH} characters, which `coterie secret` makes"
 FORMS: Final = "must look like s3://bucket/path or file:///path"
 _BUCKET: Final = re.compile(r"s3://([A-Za-z0-9][A-Za-z0-9._-]*)((?:/(?!\.\.?(?:/|$))[A-Za-z0-9._=-]+)*)/?")
+# Other tools take a server's address as the URL's host, in its query, or behind another scheme.
+_WITH_ENDPOINT: Final = re.compile(r"(s3[:+]|s3://)?https?://|s3://([^/]*:[^/@]*(/|$)|.*\?)|s3:[^/]")
 
 
 def is_archive(text: str) -> bool:
@@ -34,6 +36,8 @@ def parse_archive(url: str) -> tuple[str, str]:
         return "", url.removeprefix("file://")
     if found := _BUCKET.fullmatch(url):
         return found[1], found[2].lstrip("/")
+    if _WITH_ENDPOINT.match(url):
+        raise ValueError(f"{FORMS}; give the server's address in AWS_ENDPOINT_URL, and the region and credentials in other AWS_* variables")
     if url.startswith("s3://"):
         raise ValueError(f"{FORMS}, with only letters, digits and . _ - = in a bucket's path; give credentials in the AWS_* variables")
     raise ValueError(f"{FORMS}, with three slashes before a directory")

@@ -23,7 +23,7 @@ from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.messages import Retention
 from coterie.actors.runtime import arguments
 from coterie.actors.runtime.arguments import if_valid, plain, trimmed, warn_once
-from coterie.actors.runtime.durations import LONGEST, Duration, seconds
+from coterie.actors.runtime.durations import LONGEST, Duration, is_bare, seconds
 from coterie.proto.gossip_security import KEY_SIZES
 from coterie.proto.record_batch import MAX_NAME
 from coterie.transport.addresses import Address, format_address, is_ip, parse_address
@@ -328,7 +328,7 @@ def to_rules(value: str | Collection[str | Retention] | Mapping[str, str | Mappi
     if isinstance(given, Mapping):
         return "; ".join(_rule_text(pattern, limits) for pattern, limits in given.items())
     if isinstance(given, Retention):
-        limits = {"records": given.records, "bytes": given.size, "age": given.age}
+        limits = {"records": given.records, "bytes": given.size, "age": _with_unit(given.age)}
         return _rule_text(given.pattern, limits)
     if isinstance(given, (list, tuple)):
         return "; ".join(str(to_rules(rule)) for rule in given)
@@ -338,24 +338,33 @@ def to_rules(value: str | Collection[str | Retention] | Mapping[str, str | Mappi
 def _rule_text(pattern: str, limits: Any) -> str:
     if isinstance(limits, Mapping):
         given = {plain(name): limit for name, limit in limits.items() if limit is not None}
-        limits = " ".join(f"{name}={if_valid(seconds if name == 'age' else arguments.size, limit)}" for name, limit in given.items())
+        limits = " ".join(f"{name}={if_valid(_age_text if name == 'age' else arguments.size, limit)}" for name, limit in given.items())
     return f"{plain(pattern)}: {plain(limits)}"
 
 
-def retention_rules(text: str) -> tuple[Retention, ...]:
+def _age_text(age: Duration) -> object:
+    """Return an age as text. A bare number stays one, so that `Config` refuses it."""
+    return seconds(age) if is_bare(age) else _with_unit(seconds(age))
+
+
+def _with_unit(age: float | None) -> object:
+    return f"{age:.9f}".rstrip("0").removesuffix(".") + "s" if isinstance(age, float) else age
+
+
+def retention_rules(text: str, read_age: Callable[[str], float] = seconds) -> tuple[Retention, ...]:
     """Parse retention rules. Raises ValueError.
 
     Each rule has the form `PATTERN: records=N bytes=SIZE age=DURATION`. Semicolons, commas, spaces or line breaks separate them.
     """
     if not isinstance(text, str):
         raise ValueError("must be text such as 'logs.*: records=1000 age=24h; audit: bytes=5GB'")
-    return tuple(rule for part in _COMMENT.sub("", trimmed(text)).split(";") if part.strip() for rule in _rules(part.strip()))
+    return tuple(rule for part in _COMMENT.sub("", trimmed(text)).split(";") if part.strip() for rule in _rules(part.strip(), read_age))
 
 
 retention_list: Final = _validator(retention_rules)
 
 
-def _rules(text: str) -> list[Retention]:
+def _rules(text: str, read_age: Callable[[str], float]) -> list[Retention]:
     """Parse rules that have no semicolons between them."""
     pattern, *rest = _RULE_COLON.split(text)
     rules = []
@@ -365,27 +374,27 @@ def _rules(text: str) -> list[Retention]:
             raise ValueError(f"{text!r} must have a pattern, a colon and limits, such as 'logs.*: records=1000 age=24h'")
         if "," in pattern or ": " in pattern:
             warn_once(f"retain_topics: {pattern!r} is read as one pattern; if you mean several, give each its own limits")
-        limits, following = (_limits(part), "") if number == len(rest) else _limits_and_pattern(part)
-        rules.append(Retention(pattern, **limits))
+        limits, following = (part, "") if number == len(rest) else _limits_and_pattern(part)
+        rules.append(Retention(pattern, **_limits(limits, read_age)))
         pattern = following
     return rules
 
 
-def _limits_and_pattern(text: str) -> tuple[dict[str, Any], str]:
+def _limits_and_pattern(text: str) -> tuple[str, str]:
     """Split a rule's limits from the next pattern. Both may contain spaces."""
     for gap in reversed(list(re.finditer(r"[\s,]+", text.rstrip()))):
-        if isinstance(limits := if_valid(_limits, text[: gap.start()]), dict):
-            return limits, text[gap.end() :]
+        if isinstance(if_valid(_limits, text[: gap.start()]), dict):
+            return text[: gap.start()], text[gap.end() :]
     raise ValueError(f"{text!r} must be limits such as 'records=1000 age=24h', and then a semicolon before the next pattern")
 
 
-def _limits(text: str) -> dict[str, Any]:
+def _limits(text: str, read_age: Callable[[str], float] = seconds) -> dict[str, Any]:
     _, *parts = _LIMIT.split(text.rstrip().removesuffix(","))
     found: dict[str, Any] = {}
     for name, value in zip(map(str.lower, parts[::2]), parts[1::2], strict=True):
         try:
             if name == "age":
-                found["age"] = seconds(value)
+                found["age"] = read_age(value)
                 continue
             number = arguments.whole(value) if name == "records" else arguments.size(value)
             if not 0 < number <= 1 << 50:

@@ -43,7 +43,7 @@ from coterie.actors.messages import (
 )
 from coterie.actors.raft.messages import RaftReport
 from coterie.actors.runtime import arguments
-from coterie.actors.runtime.durations import seconds
+from coterie.actors.runtime.durations import age_seconds
 from coterie.proto import cluster_json
 from coterie.proto.call_digests import call_digest
 from coterie.proto.errors import WireError
@@ -217,7 +217,7 @@ def _set_retention(document: Document) -> SetRetention:
     if not isinstance(pattern, str):
         raise InvalidRequest(f"pattern={shown(pattern)}: give the name of a topic, or a pattern such as orders.*")
     records = _integer(document, "records") if document.get("records") is not None else None
-    size, age = optional(document, "bytes", arguments.size), optional(document, "age", seconds)
+    size, age = optional(document, "bytes", arguments.size), optional(document, "age", age_seconds)
     return SetRetention(Retention(check_topic(pattern), records, size, age))
 
 

@@ -9,8 +9,9 @@ import sys
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
+from coterie.actors.errors import InvalidRequest
 from coterie.actors.runtime.arguments import if_valid, plain, size, switch, whole
-from coterie.actors.runtime.durations import Duration, seconds
+from coterie.actors.runtime.durations import Duration, age_seconds, seconds
 
 if TYPE_CHECKING:
     from uuid import UUID
@@ -72,6 +73,14 @@ def as_handler_name(value: str | int | UUID | None) -> str | None:
 def to_seconds(value: Duration | None) -> float | None:
     """Convert a duration of a request to seconds."""
     return value if value is None or type(value) is float else if_valid(seconds, value)
+
+
+def to_age(value: Duration | None) -> float | None:
+    """Convert the age of a retention rule to seconds. Raises InvalidRequest."""
+    try:
+        return None if value is None else age_seconds(value)
+    except ValueError as error:
+        raise InvalidRequest(f"age={value!r}: {error}") from None
 
 
 def as_whole(value: int | None) -> int | None:

@@ -56,6 +56,26 @@ def seconds(value: Any) -> float:
     return number
 
 
+def is_bare(value: Any) -> bool:
+    """Return whether a valid duration is a number other than 0 without a unit."""
+    if isinstance(value, str):
+        has_unit = not _SECONDS.fullmatch(trimmed(value))
+    else:
+        has_unit = isinstance(value, timedelta) or getattr(getattr(value, "dtype", None), "kind", "") == "m"
+    return not has_unit and seconds(value) != 0
+
+
+def age_seconds(value: Any) -> float:
+    """Like `seconds`, for an age at which data is deleted. It needs a unit.
+
+    Other tools count such an age in days, and nobody can undo a deletion.
+    """
+    number = seconds(value)
+    if is_bare(value):
+        raise ValueError(f"needs a unit, such as {number:.15g}d or {number:.15g}s, because older data is deleted")
+    return number
+
+
 def _float(value: Any) -> float:
     try:
         return float(value)

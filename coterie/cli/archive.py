@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import time
 from collections.abc import Iterator
 from datetime import datetime
@@ -15,14 +16,23 @@ from typing import IO, TYPE_CHECKING, Any, Final
 import click
 
 from coterie.cli.flags import OUTPUT, examples, flag
-from coterie.cli.output import REFUSED, CommandError, Document, as_table, print_json, print_line
+from coterie.cli.output import REFUSED, CommandError, Document, as_table, print_json, print_line, print_note
 from coterie.cli.progress import Progress
 
 if TYPE_CHECKING:
     from coterie.node.archive.lineage import Lineage
     from coterie.node.archive.reading import Joined
+    from coterie.node.archive.stores import Store
 
 IN_USE: Final = 600.0  # A lineage that has grown within so many seconds probably belongs to a running cluster.
+
+# `fromisoformat` alone takes any separator, so it would read the end of 2027-01-03-09-15 as a zone.
+_MOMENT: Final = re.compile(
+    r"""(\d{4}-\d\d-\d\d | \d{8}) [T\ _]
+    (?P<time> \d\d (?=\ ?[ZU]) | \d\d :? \d\d (?P<seconds> :? \d\d ([.,]\d+)? )? )
+    \ ? (?P<zone> Z | UTC | [+-] (0\d|1[0-4]) (?(seconds) (:?\d\d)? | :?\d\d) )?""",
+    re.VERBOSE | re.ASCII,
+)
 
 LINEAGE: Final = flag(
     "lineage", "The lineage of an archive that has several. `coterie archive list` shows them.", variable=False, metavar="NAME"
@@ -48,12 +58,17 @@ def _as_command_errors() -> Iterator[None]:
         raise CommandError(f"the archive can't be copied: {error.strerror or error}; check the room in TMPDIR") from None
 
 
+def _store(url: str) -> Store:
+    from coterie.node.archive.stores import Patient, open_store
+
+    return Patient(open_store(url), print_note)
+
+
 def _open(url: str, name: str | None) -> Lineage:
     from coterie.node.archive.lineage import Lineage
     from coterie.node.archive.reading import choose
-    from coterie.node.archive.stores import open_store
 
-    store = open_store(url)
+    store = _store(url)
     return Lineage(store, choose(store, name), _key(url))
 
 
@@ -73,8 +88,10 @@ def _key(url: str) -> str:
 def parse_moment(text: str) -> int:
     """Return `--at` in milliseconds since 1970."""
     remedy = "give a date and a time with its zone, such as 2027-01-03T09:41Z or 2027-01-03T10:41:30+01:00"
+    if (found := _MOMENT.fullmatch(text.strip().upper())) is None:
+        raise CommandError(f"--at {text!r}: {remedy}")
     try:
-        moment = datetime.fromisoformat(text.strip().replace(" UTC", "Z"))
+        moment = datetime.fromisoformat(f"{found[1]}T{found['time']}{(found['zone'] or '').replace('UTC', 'Z')}")
     except ValueError:
         raise CommandError(f"--at {text!r}: {remedy}") from None
     if moment.tzinfo is None:
@@ -108,11 +125,10 @@ def check(url: str, name: str | None, output: str | None) -> bool:
 
     from coterie.node.archive import reading
     from coterie.node.archive.lineage import iso, lineages
-    from coterie.node.archive.stores import open_store
 
     rows: list[Document] = []
     with _as_command_errors(), Progress() as tell:
-        names = lineages(open_store(url)) if name is None else []
+        names = lineages(_store(url)) if name is None else []
         for each in names or [_open(url, name).name]:
             lineage = _open(url, each)
             tell(f"checking {lineage.name}")
@@ -157,10 +173,9 @@ def list_lineages(url: str, output: str | None) -> None:
     """Show each lineage with its earliest and latest moment."""
     from coterie.node.archive.lineage import iso, lineages
     from coterie.node.archive.reading import extent_of
-    from coterie.node.archive.stores import open_store
 
     with _as_command_errors():
-        store = open_store(url)
+        store = _store(url)
         extents = [extent_of(store, name) for name in lineages(store)]
     if as_table(output):
         for line in [str(extent) for extent in extents] or [f"{url} has no lineage"]:

@@ -495,7 +495,7 @@ def forget_position(target: Target, name: str, output: str | None) -> None:
 @click.argument("pattern")
 @flag("records", "Number of records to keep in each topic.", variable=False, type=click.IntRange(min=1), metavar="N")
 @flag("bytes", "Bytes to keep in each topic, for example 512MB.", variable=False, type=Size(), metavar="SIZE")
-@flag("age", "Age at which records are removed. 0 means no limit.", variable=False, metavar="DURATION")
+@flag("age", "Age at which records are removed, with a unit. 0 means no limit.", variable=False, metavar="DURATION")
 @flag("reset", "Remove the rule for this pattern.", variable=False, is_flag=True)
 @target_options("15s")
 @OUTPUT
@@ -505,9 +505,15 @@ def retain_topics(target: Target, pattern: str, age: str | None, reset: bool, ou
     The rule takes effect immediately, and overrides the configuration of the servers.
     PATTERN is a topic, and may contain * and ?. If several patterns match a topic, the longest pattern applies.
     """
-    body = {"pattern": pattern, **{name: limit for name, limit in limits.items() if limit is not None}}
+    from coterie.actors.runtime.durations import age_seconds
+
+    body: dict[str, object] = {"pattern": pattern, **{name: limit for name, limit in limits.items() if limit is not None}}
     if age is not None:
-        body["age"] = parse_duration("--age", age, zero=True)
+        try:
+            age_seconds(age)
+        except ValueError as error:
+            raise CommandError(f"--age {age!r}: {error}") from None
+        body["age"] = age
     if reset is not (len(body) == 1):
         raise CommandError("give --records, --bytes or --age, or only --reset")
     _show_change("set-retention", pattern, _change(target, "set-retention", body), output)

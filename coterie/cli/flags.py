@@ -308,7 +308,7 @@ SETTINGS: Final = combine(
         metavar="URL",
     ),
     flag("archive-interval", "Time between two uploads to the archive.", show_default="1s", metavar="DURATION"),
-    flag("archive-keep", "How far back a restore from the archive can go.", show_default="604800s", metavar="DURATION"),
+    flag("archive-keep", "How far back a restore from the archive can go.", show_default="7d", metavar="DURATION"),
     flag("backlog-size", "Bytes of all tasks that wait or run. The leader's value applies. Default: 2GiB.", metavar="SIZE"),
     flag(
         "disk-reserve",

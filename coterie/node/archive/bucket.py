@@ -18,7 +18,7 @@ from urllib.parse import urlsplit
 import attrs
 
 from coterie.actors.host_process.imports import IMPORTING
-from coterie.node.archive.errors import ArchiveError, Unreadable
+from coterie.node.archive.errors import ArchiveError, Busy, Unreadable
 
 if TYPE_CHECKING:
     from obstore.store import RetryConfig, S3Store
@@ -51,7 +51,15 @@ _NO_S3: Final = "the server doesn't answer like S3; check that AWS_ENDPOINT_URL 
 _WRONG_REGION: Final = "the bucket is in another region; set AWS_REGION to the bucket's region"
 _WRONG_TOKEN: Final = "the session's token is wrong or has expired; renew AWS_SESSION_TOKEN, or use credentials that last"
 _DENIED: Final = "access is denied; check that the bucket exists, and that the credentials may list, read, write and delete in it"
+_FULL: Final = "the bucket is full; raise its quota, or free space on its server"
+_LACKS: Final = (
+    "the server lacks a feature of S3, or has turned it off; the archive needs PutObject, GetObject, ListObjectsV2 and DeleteObjects"
+    ", or in place of the last AWS_DISABLE_BULK_DELETE=true"
+)
 _BY_CODE: Final = {
+    "NotImplemented": _LACKS,
+    "MethodNotAllowed": _LACKS,
+    "QuotaExceeded": _FULL,
     "NoSuchBucket": "there is no such bucket; create it, or check its name and AWS_ENDPOINT_URL",
     "InvalidAccessKeyId": "the server doesn't know the credentials; check AWS_ACCESS_KEY_ID and AWS_ENDPOINT_URL",
     "SignatureDoesNotMatch": "the server refuses the credentials; check AWS_SECRET_ACCESS_KEY",
@@ -67,12 +75,18 @@ _BY_TEXT: Final = {
     r"BareRedirect": _WRONG_REGION,
     r"ConnectionRefused": "the server refuses the connection; check that it runs, and AWS_ENDPOINT_URL",
     r"dns error": "the server's name can't be resolved; check DNS, AWS_ENDPOINT_URL and AWS_REGION",
-    r"InvalidCertificate": "the server's certificate is not trusted; check its name and dates, or set SSL_CERT_FILE to its CA",
+    r"CaUsedAsEndEntity": "the server's certificate is marked as a CA, as `openssl req -x509` does; issue one with basicConstraints=CA:FALSE",
+    r"NotValidForName": "the server's certificate doesn't name the host of AWS_ENDPOINT_URL; use a host of its subjectAltName, or add this one",
+    r"InvalidCertificate\W+(Expired|NotValidYet)": "the server's certificate has expired, or is not valid yet; renew it, or set this host's clock",
+    r"UnsupportedCertVersion": "the server's certificate has version 1; issue one with a subjectAltName",
+    r"InvalidCertificate": "the server's certificate is not trusted; set SSL_CERT_FILE to a file with its CA, and let it send its whole chain",
+    r"CertificateRequired": "the server demands a client certificate, which coterie can't send; use an endpoint without that demand",
     r"InvalidContentType": "the server doesn't speak TLS; check the scheme and the port of AWS_ENDPOINT_URL",
     r"TimedOut|kind: Timeout": "the server hasn't answered in time; check the server and the network",
     r"HttpError": "the connection has failed; check the server, the network and AWS_ENDPOINT_URL",
     r"InvalidListResponse|InvalidDeleteObjectsResponse|MissingEtag": _NO_S3,
 }
+_CUT_OFF: Final = re.compile(r"ConnectionRefused|dns error|TimedOut|kind: Timeout|HttpError")
 _NO_ROLE: Final = "no credentials were found; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or check this host's role"
 _ROLE_REQUEST: Final = re.compile(r"Error performing \w+ \S*(/latest/(api/token|meta-data/)|/v\d/credentials|AssumeRoleWithWebIdentity)")
 
@@ -86,6 +100,8 @@ class _Failure:
 
     text: str  # The text gives the cause and the remedy.
     code: str = ""  # The code is S3's name for the error, such as "NoSuchKey".
+    is_busy: bool = False  # The server has said that it is overloaded or failing.
+    is_cut_off: bool = False  # The request has got no whole answer.
 
 
 def _failure_of(error: BaseException) -> _Failure:
@@ -96,17 +112,24 @@ def _failure_of(error: BaseException) -> _Failure:
     code = found[1] if (found := re.search(r"(?:<Code>|\(code: )([A-Z][a-z][A-Za-z]{1,60})[<)]", text)) else ""
     if not status and not code:
         unknown = f"obstore has failed with {type(error).__name__}; check the AWS_* variables"
-        return _Failure(next((cause for pattern, cause in _BY_TEXT.items() if re.search(pattern, text)), unknown))
+        cause = next((cause for pattern, cause in _BY_TEXT.items() if re.search(pattern, text)), unknown)
+        return _Failure(cause, is_cut_off=bool(_CUT_OFF.search(text)))
+    is_busy = False
     if code in _BY_CODE:
         cause = _BY_CODE[code]
     elif status in (401, 403):
         cause = _DENIED
-    elif status >= 500 or status == 429:
+    elif status == 501:
+        cause = _LACKS
+    elif status == 507 or "QuotaExceeded" in code:
+        cause = _FULL
+    elif status >= 500 or status in (408, 429) or code in ("SlowDown", "RequestTimeout"):
+        is_busy = True
         cause = "the server is failing or overloaded; check its status"
     else:
         cause = "the server refuses the request; check AWS_ENDPOINT_URL, and the bucket's rules" if code else _NO_S3
     answer = f"{status or ''} {code}".strip()
-    return _Failure(f"{cause} (the answer was {answer})", code)
+    return _Failure(f"{cause} (the answer was {answer})", code, is_busy)
 
 
 def _attempt[T](work: Callable[[], T]) -> T | _Failure:
@@ -191,7 +214,11 @@ class Bucket:
                 retry_config=_RETRIES,
             )
 
-        self._store = self._request(create)
+        store = self._try(create)
+        if isinstance(store, _Failure):
+            raise ArchiveError(f"{url}: {store.text}")
+        self._store = store
+        self._has_answered = False  # Until the server has answered, a failed connection points to a wrong setting.
 
     def _try(self, work: Callable[[], T]) -> T | _Failure:
         # The owner is global, because obstore's threads belong to the whole process.
@@ -207,8 +234,13 @@ class Bucket:
     def _request(self, work: Callable[[], T]) -> T:
         outcome = self._try(work)
         if isinstance(outcome, _Failure):
-            raise ArchiveError(f"{self.url}: {outcome.text}")
+            raise self._error(outcome)
+        self._has_answered = True
         return outcome
+
+    def _error(self, failure: _Failure) -> ArchiveError:
+        may_pass = failure.is_busy or (failure.is_cut_off and self._has_answered)
+        return (Busy if may_pass else ArchiveError)(f"{self.url}: {failure.text}")
 
     def put(self, name: str, data: bytes) -> None:
         # An upload in parts that is cut off would leave parts that cost money, and that no listing shows.
@@ -219,7 +251,7 @@ class Bucket:
         if not isinstance(outcome, _Failure):
             return outcome
         if outcome.code != "NoSuchKey":
-            raise ArchiveError(f"{self.url}: {outcome.text}")
+            raise self._error(outcome)
         self._has_objects(name)  # Some servers give that code for a missing bucket too, whose listing fails.
         raise Unreadable(f"the object {name} is missing")
 
@@ -250,7 +282,7 @@ class Bucket:
             raise ArchiveError(f"{self.url}: {_NO_S3}")
         # Amazon denies the request if the credentials may list only a part of the bucket.
         if outcome.code not in ("NoSuchKey", "AccessDenied"):
-            raise ArchiveError(f"{self.url}: {outcome.text}")
+            raise self._error(outcome)
 
     def delete(self, names: Sequence[str]) -> None:
         if names:

@@ -11,3 +11,7 @@ class ArchiveError(StorageError):
 
 class Unreadable(ArchiveError):
     """The archive answers, but an object is missing, damaged, or has another key."""
+
+
+class Busy(ArchiveError):
+    """The bucket is overloaded or briefly away, so the same request may succeed later."""

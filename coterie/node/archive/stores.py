@@ -8,16 +8,22 @@ from __future__ import annotations
 import contextlib
 import os
 import secrets
-from collections.abc import Iterator, Sequence
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Protocol
+from typing import Final, Protocol
 
 from coterie.actors.config.archive import parse_archive
 from coterie.actors.disk.flush import flush, sync_directory
 from coterie.node.archive.bucket import Bucket
-from coterie.node.archive.errors import ArchiveError, Unreadable
+from coterie.node.archive.errors import ArchiveError, Busy, Unreadable
 
-__all__ = ["ArchiveError", "Directory", "Store", "Unreadable", "open_store"]
+__all__ = ["ArchiveError", "Directory", "Patient", "Store", "Unreadable", "open_store"]
+
+PATIENCE: Final = 180.0  # A command repeats a request to a busy bucket for this many seconds.
+FIRST_PAUSE: Final = 0.25  # The pause between its tries doubles from here, in seconds.
+LONGEST_PAUSE: Final = 5.0
 
 
 class Store(Protocol):
@@ -53,6 +59,52 @@ def open_store(url: str) -> Store:
     if not bucket:
         return Directory(url, Path(path))
     return Bucket(url, bucket, path)
+
+
+class Patient:
+    """A `Store` for a command, which waits for a busy bucket.
+
+    Only the thread that has created it waits. Other threads get `Busy` at once, because Ctrl-C would not end their wait.
+
+    Args:
+        note: Tells the user about the first wait.
+    """
+
+    def __init__(self, store: Store, note: Callable[[str], object]) -> None:
+        self.url = store.url
+        self._store = store
+        self._note: Callable[[str], object] | None = note
+        self._thread = threading.current_thread()
+
+    def _repeat[A, T](self, request: Callable[[A], T], argument: A) -> T:
+        until = time.monotonic() + PATIENCE
+        pause = FIRST_PAUSE
+        while True:
+            try:
+                return request(argument)
+            except Busy as error:
+                if threading.current_thread() is not self._thread or time.monotonic() >= until:
+                    raise
+                if self._note is not None:
+                    self._note(f"{error}; trying again for up to {PATIENCE:.0f} s")
+                    self._note = None
+            time.sleep(pause)
+            pause = min(2 * pause, LONGEST_PAUSE)
+
+    def put(self, name: str, data: bytes) -> None:
+        self._repeat(lambda name: self._store.put(name, data), name)
+
+    def get(self, name: str) -> bytes:
+        return self._repeat(self._store.get, name)
+
+    def names(self, folder: str) -> list[str]:
+        return self._repeat(self._store.names, folder)
+
+    def folders(self, folder: str) -> list[str]:
+        return self._repeat(self._store.folders, folder)
+
+    def delete(self, names: Sequence[str]) -> None:
+        self._repeat(self._store.delete, names)
 
 
 class Directory:

@@ -142,7 +142,7 @@ def test_names_may_have_another_case_and_data_may_be_missing_and_unknown_fields_
         ("/map-put", {"map": "flags", "key": "beta", "value": 1, "ifRevision": 0, "ttl": 60}),
         ("/map-delete", {"map": "flags", "key": "beta", "ifRevision": 7}),
         ("/break-lock", {"lock": "nightly", "token": 7}),
-        ("/set-retention", {"pattern": "logs.*", "records": 10, "bytes": 20, "age": 30}),
+        ("/set-retention", {"pattern": "logs.*", "records": 10, "bytes": 20, "age": "30s"}),
         ("/delete-topics", {"topics": ["orders"]}),
         ("/requeue", {"letter": 7}),
     ],

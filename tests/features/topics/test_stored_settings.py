@@ -83,7 +83,7 @@ def test_a_node_without_archive_keep_uses_the_stored_one(tmp_path, caplog, monke
 def test_rules_that_the_log_could_not_hold_do_not_keep_the_others_from_it(tmp_path, caplog):
     caplog.set_level(logging.INFO, "coterie")
     node = {"node_id": "n1", "bootstrap": True, "data_dir": tmp_path, "isolation": "thread", **free_addresses()}
-    with Cluster(**node, retain_topics=f"audit: records=500000 age=1e20; {'x' * 300}: records=1") as cluster:
+    with Cluster(**node, retain_topics=f"audit: records=500000 age={10**20}s; {'x' * 300}: records=1") as cluster:
         cluster.publish("audit", b"entry")
         eventually(lambda: "has stored this node's retain_topics" in caplog.text)
     with Cluster(**node) as cluster:

@@ -59,6 +59,8 @@ def check_names(cluster):
     assert got.get(timeout=WAIT) == ("audit", {"all": "audit"})
     assert cluster.publish("audit", b"", message_id=str(once), timeout=timedelta(seconds=30)).seq == first.seq
     assert cluster.publish_many(Name.AUDIT, [b""]).topic == "audit"
+    with pytest.raises(InvalidRequest, match="age=30: needs a unit"):
+        cluster.set_retention(Name.AUDIT, age=30)
     cluster.set_retention(Name.AUDIT, records=1e3, size="5MB", age="7d")
     eventually(lambda: retention(cluster, "audit") == (1000, 5_000_000, 604800))
     revision = cluster.map(Name.AUDIT).put(Name.ALL, 1, ttl="1d", timeout="30s")
@@ -282,6 +284,7 @@ def test_http_takes_the_names_of_python(cluster):
         ("publish", {"topic": "t", "payload": "eA=="}, "use data"),
         ("publish", {"topic": "t", "data": "", "header": {}}, "use headers"),
         ("set-retention", {"pattern": "t", "records": 5, "maxAge": 5}, "use age"),
+        ("set-retention", {"pattern": "t", "age": 30}, "needs a unit"),
         ("set-retention", {"pattern": "t", "keep": 5}, "use records or bytes or age"),
         ("set-retention", {"pattern": "t", "size": 5, "bytes": 6}, "a second value"),
         ("transfer", {"to": "n2"}, "use id"),

@@ -415,6 +415,8 @@ def test_topic_commands_follow_the_redirect_to_the_leader(servers: Servers, clus
         SetRetention(Retention("logs.*", 10, None, 86400.0)),
         SetRetention(Retention("logs.*")),
     ]
+    ran = clusterctl("topics", "retain", "logs.*", "--age", "30", "--addr", servers.addr)
+    assert (ran.code, "needs a unit" in ran.err) == (2, True)
     for wrong in ((), ("--reset", "--bytes", "5")):
         ran = clusterctl("topics", "retain", "logs.*", *wrong, "--addr", servers.addr)
         assert (ran.code, "give --records, --bytes or --age, or only --reset" in ran.err) == (2, True)

@@ -70,7 +70,7 @@ def warnings(caplog):
         ("retain_bytes", "1.5 GiB", 3 << 29),
         ("retain_bytes", "512Mi", 512 << 20),
         ("max_payload", "2048", 2048),
-        ("retain_age", "3600", 3600.0),
+        ("trailing_age", "3600", 3600.0),
         ("retain_age", "7d", 604800.0),
     ],
 )

@@ -366,7 +366,7 @@ def keep_writing(node, seconds):
 
 
 def test_the_archive_reaches_back_as_far_as_it_should_and_little_further(node):
-    node.start(archive_keep=28)
+    node.start(archive_keep="28s")
     keep_writing(node, 50)
     age = EPOCH + node.turns.now - reading.extent_of(node.store, node.status.lineage).earliest / 1000
     assert 28 <= age <= 28 + 2 * 28 / 7 + 2
@@ -374,7 +374,7 @@ def test_the_archive_reaches_back_as_far_as_it_should_and_little_further(node):
 
 
 def test_a_damaged_base_keeps_older_objects_and_warns(node):
-    node.start(archive_keep=14)
+    node.start(archive_keep="14s")
     keep_writing(node, 4)
     node.store[node.store.having("/parts/")[1]] = b"damaged"
     keep_writing(node, 14)
@@ -383,7 +383,7 @@ def test_a_damaged_base_keeps_older_objects_and_warns(node):
 
 def test_failed_pruning_is_reported_and_repeated(node):
     node.store.failing = "delete "
-    node.start(archive_keep=14)
+    node.start(archive_keep="14s")
     keep_writing(node, 24)
     assert node.warnings == {"archive_behind": "the leader can't maintain the archive: the bucket is down"}
     assert 2 <= min(node.store.pauses("delete ")) <= max(node.store.pauses("delete ")) <= 4

@@ -6,14 +6,21 @@ import contextlib
 import os
 import signal
 import socket
+import ssl
 import subprocess
 import sys
 import threading
 import traceback
 from collections.abc import Callable, Iterator
+from datetime import UTC, datetime, timedelta
 from http.server import BaseHTTPRequestHandler, HTTPServer
+from ipaddress import ip_address
 
 import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from coterie.node.archive import bucket
 from coterie.node.archive.stores import ArchiveError, Unreadable, open_store
@@ -35,7 +42,7 @@ def error(code: str) -> str:
 
 
 @contextlib.contextmanager
-def answering(answer: Callable[[str], tuple[int, str]]) -> Iterator[list[str]]:
+def answering(answer: Callable[[str], tuple[int, str]], tls: ssl.SSLContext | None = None) -> Iterator[list[str]]:
     """Run a server that computes a status and a body from a path. Yields the paths of its requests."""
     paths: list[str] = []
 
@@ -55,10 +62,15 @@ def answering(answer: Callable[[str], tuple[int, str]]) -> Iterator[list[str]]:
         def do_POST(self):
             self.do_GET()
 
+        def do_DELETE(self):
+            self.do_GET()
+
         def log_message(self, *_):
             pass
 
     with HTTPServer(("127.0.0.1", 0), Handler) as server, use_bucket(server.server_port):
+        if tls is not None:
+            server.socket = tls.wrap_socket(server.socket, server_side=True)
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
         try:
             yield paths
@@ -89,6 +101,10 @@ def refusal(work: Callable[[], object]) -> str:
         (404, "<html>Not found</html>", "doesn't answer like S3"),
         (409, error("OperationAborted"), "409 OperationAborted"),
         (503, error("SlowDown"), "overloaded"),
+        (501, error("NotImplemented"), "lacks a feature"),
+        (405, error("MethodNotAllowed"), "lacks a feature"),
+        (507, error("XMinioStorageFull"), "is full"),
+        (403, error("QuotaExceeded"), "is full"),
         (400, error(KEY_ID), "the answer was 400)"),
     ],
 )
@@ -100,6 +116,39 @@ def test_each_request_reports_only_the_cause_of_a_refusal(status, body, advice):
         assert advice in refusal(lambda: store.names("a"))
         assert advice in refusal(lambda: store.folders(""))
         assert advice in refusal(lambda: store.delete(["a"]))
+
+
+@pytest.mark.parametrize(
+    "url", ["s3://127.0.0.1:9/shop/a", "s3://shop/a?endpoint=127.0.0.1:9", "s3://http://127.0.0.1/shop", "https://127.0.0.1/shop"]
+)
+def test_an_endpoint_in_the_url_is_named(url):
+    with pytest.raises(ArchiveError, match="give the server's address in AWS_ENDPOINT_URL"):
+        open_store(url)
+
+
+@pytest.mark.parametrize(
+    ("fault", "advice"),
+    [("authority", "CA:FALSE"), ("name", "doesn't name the host"), ("expired", "has expired"), ("unknown", "set SSL_CERT_FILE")],
+)
+def test_the_fault_of_a_certificate_is_named(tmp_path, monkeypatch, fault, advice):
+    def write(path, name):
+        key, now = ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC)
+        subject = x509.Name.from_rfc4514_string(f"CN={name}")
+        end = now + timedelta(days=-1 if fault == "expired" else 1)
+        builder = x509.CertificateBuilder(subject, subject, key.public_key(), 1, now - timedelta(days=2), end)
+        builder = builder.add_extension(x509.BasicConstraints(fault == "authority", None), critical=True)
+        builder = builder.add_extension(x509.SubjectAlternativeName([x509.IPAddress(ip_address(name))]), critical=False)
+        private = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+        path.write_bytes(builder.sign(key, SHA256()).public_bytes(Encoding.PEM) + private)
+        return str(path)
+
+    served = write(tmp_path / "server.pem", "127.0.0.2" if fault == "name" else "127.0.0.1")
+    monkeypatch.setenv("SSL_CERT_FILE", write(tmp_path / "other.pem", "127.0.0.3") if fault == "unknown" else served)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(served)
+    with answering(lambda _: (200, EMPTY), context):
+        os.environ["AWS_ENDPOINT_URL"] = os.environ["AWS_ENDPOINT_URL"].replace("http:", "https:")
+        assert advice in refusal(lambda: open_store(URL).folders(""))
 
 
 def test_a_web_page_is_no_empty_archive():
@@ -124,6 +173,14 @@ def test_an_object_that_was_not_deleted_is_an_error():
     body = f"<DeleteResult><Error><Key>archive/a</Key><Code>AccessDenied</Code><Message>{KEY_ID}</Message></Error></DeleteResult>"
     with answering(lambda _: (200, body)):
         assert "access is denied" in refusal(lambda: open_store(URL).delete(["a"]))
+
+
+def test_a_server_that_deletes_only_single_objects_works_as_its_error_advises():
+    with answering(lambda path: (501, error("NotImplemented")) if "?delete" in path else (204, "")) as paths:
+        assert "AWS_DISABLE_BULK_DELETE=true" in refusal(lambda: open_store(URL).delete(["a"]))
+        os.environ["AWS_DISABLE_BULK_DELETE"] = "true"
+        open_store(URL).delete(["a"])
+    assert paths[-1] == "/shop/archive/a"
 
 
 def test_a_failing_server_gets_few_retries():
