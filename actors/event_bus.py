@@ -173,6 +173,7 @@ class EventStream(Iterator[Event]):
         self._backlog = EventBacklog(capacity, replay, state)
         self._changed = threading.Condition()
         self._closed = False
+        self._interruption: BaseException | None = None  # The next `get` raises this once.
         self._wake: Callable[[], object] = lambda: None
 
     def on_change(self, wake: Callable[[], object]) -> None:
@@ -198,8 +199,17 @@ class EventStream(Iterator[Event]):
     def get(self, timeout: Duration | None = None) -> Event | None:
         """Return the next event, or None after `timeout` seconds or the stream's end."""
         with self._changed:
-            self._changed.wait_for(lambda: self._backlog or self._closed, to_seconds(timeout))
+            self._changed.wait_for(lambda: self._backlog or self._closed or self._interruption, to_seconds(timeout))
+            if (error := self._interruption) is not None and not self._closed:
+                self._interruption = None
+                raise error
             return self._backlog.take()
+
+    def _interrupt(self, error: BaseException) -> None:
+        with self._changed:
+            self._interruption = error
+            self._changed.notify_all()
+        self._wake()
 
     @property
     def closed(self) -> bool:

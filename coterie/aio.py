@@ -56,6 +56,7 @@ from coterie.durable.caller.naming import AsyncNaming
 from coterie.locks import AsyncLock, Locks
 from coterie.maps import AsyncMap, Maps
 from coterie.operators import AsyncActorOperator
+from coterie.sdk.calls import shutdown
 from coterie.sdk.futures import AsyncStream, resolved
 from coterie.sdk.link import Link, R, child_role
 from coterie.sdk.record_ids import with_digest
@@ -373,7 +374,12 @@ class AsyncCluster(AsyncNaming, ClusterBase):
 
     def events(self, capacity: int = 1024, *, replay: bool = True) -> AsyncEvents:
         """Subscribe to events of the cluster. See `Cluster.events`."""
-        return AsyncEvents(lambda: resolved(self.ref.ask(Subscribe(capacity=capacity, replay=replay), block=False)))
+
+        async def opened() -> EventStream:
+            stream: EventStream = await resolved(self.ref.ask(Subscribe(capacity=capacity, replay=replay), block=False))
+            return shutdown.end_with_server(stream)
+
+        return AsyncEvents(opened)
 
     @overload
     def map(self, name: str) -> AsyncMap[Any]: ...

@@ -46,6 +46,7 @@ from coterie.actors.messages.fields import to_age
 from coterie.actors.messages.requests import RegisterOptions
 from coterie.actors.runtime.durations import Duration
 from coterie.durable.caller.naming import Naming
+from coterie.sdk.calls import shutdown
 from coterie.sdk.link import Link, first_call
 from coterie.sdk.link.connector import Connector
 from coterie.sdk.link.start import awaits_node
@@ -465,7 +466,8 @@ class Cluster(Naming, ClusterBase):
         Raises:
             InvalidRequest: `capacity` is less than 1.
         """
-        return self.ref.ask(Subscribe(capacity=capacity, replay=replay))
+        stream: EventStream = self.ref.ask(Subscribe(capacity=capacity, replay=replay))
+        return shutdown.end_with_server(stream)
 
     @overload
     def map(self, name: str) -> Map[Any]: ...

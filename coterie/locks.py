@@ -27,6 +27,7 @@ from coterie.actors.runtime import LightFuture, Ref
 from coterie.actors.runtime.arguments import plain, warn_once
 from coterie.actors.runtime.durations import LONGEST, seconds
 from coterie.actors.runtime.futures import succeeded
+from coterie.sdk.calls import shutdown
 from coterie.sdk.futures import resolved
 from coterie.sdk.holder import LostFlag
 from coterie.sdk.shared.keeper import Confirm, LeaveLock, Locks, Take, TaskLock, taken_here
@@ -167,7 +168,10 @@ class Lock(_Lock[Held]):
         """
         item = self._locks.request(self.name, self._wait, self._ttl, threading.get_ident())
         try:
-            item.keeper.ask(Take(item))
+            if shutdown.in_request():
+                shutdown.until_server_stops(item.keeper.ask(Take(item), block=False)).get()
+            else:
+                item.keeper.ask(Take(item))
             held = Held(item)
             self._inside.append(held)
         except BaseException:
@@ -221,7 +225,7 @@ class AsyncLock(_Lock[AsyncHeld]):
         assert task is not None
         item = self._locks.request(self.name, self._wait, self._ttl, task)
         try:
-            await resolved(item.keeper.ask(Take(item), block=False))
+            await resolved(shutdown.until_server_stops(item.keeper.ask(Take(item), block=False)))
         except BaseException:
             item.over = True
             item.keeper.send(LeaveLock(item))

@@ -272,7 +272,7 @@ class Store(_Requests[T]):
         Raises:
             TimeoutError: The key had no value within `timeout`. None waits without a limit.
         """
-        if found := StoreWatch(self, [key], every=False).get(timeout):
+        if found := shutdown.end_with_server(StoreWatch(self, [key], every=False), is_wait=True).get(timeout):
             return found[-1][1]
         with self._in_time(key, timeout):
             if late := self.get_many([key], timeout=LEADER_PATIENCE):  # a short timeout may end before the first answer
@@ -353,7 +353,9 @@ class AsyncStore(_Requests[T]):
 
     async def wait(self, key: str, timeout: Duration | None = None) -> T:
         """Return the value of a key as soon as it has one. See `Store.wait`."""
-        if found := await AsyncStoreWatch(self, [key], every=False).get(timeout):
+        watch = AsyncStoreWatch(self, [key], every=False)
+        shutdown.end_with_server(watch._watch, is_wait=True)
+        if found := await watch.get(timeout):
             return found[-1][1]
         with self._in_time(key, timeout):
             if late := await self.get_many([key], timeout=LEADER_PATIENCE):

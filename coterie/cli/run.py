@@ -307,7 +307,7 @@ def stop_signals(over: threading.Event, manager: ServiceManager, log: Log) -> It
                 if has_counted_one:
                     os._exit(128 + number)
                 has_counted_one = True
-            elif number != signal.SIGHUP or signal.getsignal(signal.SIGHUP) is not _leave_to_listener:  # The application handles it.
+            elif number != signal.SIGHUP or signal.getsignal(signal.SIGHUP) != _leave_to_listener:  # The application handles it.
                 continue
             elif is_service:
                 log.warning("SIGHUP reloads nothing, and this process continues; restart it to apply new settings or code")
@@ -362,7 +362,7 @@ def restore_signals() -> None:
     signal.set_wakeup_fd(-1)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    if signal.getsignal(signal.SIGHUP) is _leave_to_listener:
+    if signal.getsignal(signal.SIGHUP) == _leave_to_listener:
         signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
 

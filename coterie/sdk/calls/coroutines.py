@@ -22,6 +22,7 @@ from typing import Any, Final, TypeVar, cast
 
 from coterie.actors.errors import describe
 from coterie.actors.host_process import forks
+from coterie.sdk.calls import exits
 from coterie.sdk.calls.green_loops import private_loop
 from coterie.sdk.calls.interruptions import Began, LoopEnded
 
@@ -33,8 +34,6 @@ LOOP_POLL: Final = 0.02  # A stopped event loop is checked at this interval, in 
 T = TypeVar("T")
 Call = Callable[[], Awaitable[object]]
 
-# This variable is true inside a function that coterie calls. The asyncio tasks that the function creates inherit it.
-_OURS: Final = contextvars.ContextVar("coterie_function", default=False)
 # This variable holds the witness task of the current call. See `Running`.
 _WITNESS: Final = contextvars.ContextVar["asyncio.Task[None] | None"]("coterie_witness", default=None)
 
@@ -86,7 +85,7 @@ class TaskFactory:
         self._earlier = earlier
 
     def __call__(self, loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> Any:
-        if _OURS.get() and inspect.iscoroutine(coroutine):
+        if exits.OURS.get() and inspect.iscoroutine(coroutine):
             coroutine = _Contained(coroutine)
         return asyncio.Task(coroutine, loop=loop, **options) if self._earlier is None else self._earlier(loop, coroutine, **options)
 
@@ -121,16 +120,20 @@ class Running:
             # The witness bypasses the task factory, which may trace each task.
             self._witness = asyncio.Task(_begun(_outlast(task)), loop=self.loop)
             self._witness._log_destroy_pending = False  # type: ignore[attr-defined]
+            exits.guard(task, self._witness)
         began(partial(self.loop.call_soon_threadsafe, task.cancel))
 
     async def _await(self, call: Call) -> None:
         await _pause()  # `_begun` requires this first line.
         if self.ended.done():  # The call was abandoned, and the application now runs the loop again.
             return
-        _OURS.set(True)
+        exits.OURS.set(True)
         _WITNESS.set(self._witness)
         with contextlib.suppress(InvalidStateError):  # The call may have been abandoned meanwhile.
             try:
+                if exits.is_exiting():  # The loop runs on for the program's cleanup, which new work would delay.
+                    await asyncio.sleep(exits.PATIENCE)  # Without a pause, the call would be repeated at once.
+                    raise LoopEnded
                 result = await call()
             except asyncio.CancelledError, GeneratorExit:
                 raise
@@ -229,6 +232,11 @@ class CoroutineRunner:
         with contextlib.suppress(RuntimeError):
             return asyncio.current_task()
         return None
+
+    @staticmethod
+    def call_begins() -> None:
+        """Note that a task that serves many calls begins the next one."""
+        exits.guard()
 
     @staticmethod
     def is_closing() -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import contextvars
 import functools
 import importlib
 import inspect
@@ -16,20 +17,22 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable, Collection
+from collections.abc import Awaitable, Callable, Collection
 from functools import partial
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from coterie.actors.errors import CoterieError, Unreachable
 from coterie.actors.host_process import forks
 from coterie.actors.host_process.patches import patching
 from coterie.actors.runtime import run_in_thread
+from coterie.actors.runtime.futures import LightFuture
 from coterie.sdk.link import ending, masters
 
 JOIN_PATIENCE: Final = 5.0  # The hand-over waits this many seconds for the threads that Python joins, which may be working for a function.
 THREAD_CHECK: Final = 0.1  # This many seconds pass between checks whether the application's threads have ended.
 STREAM_GRACE: Final = 10.0  # Streams get the default `grace`, in seconds, unless they follow an actor whose class this process has.
 STREAM_CHECK: Final = 0.1  # A stopping server checks its streams at this interval, in seconds.
+BRIEF_WAIT: Final = 1.0  # Even after the grace, a request may wait this many seconds for a lock or a result.
 POOL_MODULES: Final = ("concurrent.futures.thread", "concurrent.futures.process")
 
 _threading: Final[Any] = threading  # The type `Any` allows access to the module's private names.
@@ -61,9 +64,25 @@ class Endless(Protocol):
         """Let the reader raise the error. Any thread may call this."""
 
 
+class ServerStopping(Unreachable):
+    """The web server is stopping, and the grace of a stream or a wait has passed."""
+
+
+ServerStopping.__name__ = "Unreachable"  # Logs should show the name that the manual documents.
+
+
+class _Holder(NamedTuple):
+    """Says when a stream ends."""
+
+    actor: str  # This is the name of the actor that the stream follows, or "".
+    request: weakref.ref[object] | None  # This is uvicorn's task for the request that has opened it, or else the opener's own task.
+    is_wait: bool  # A wait feeds no response but that of its own request.
+
+
+# This variable holds uvicorn's task for the current request. The tasks of middlewares inherit it, and so do the threads of plain handlers.
+_REQUEST: Final = contextvars.ContextVar["weakref.ref[object] | None"]("coterie_request", default=None)
 _watched: Final[weakref.WeakSet[Stoppable]] = weakref.WeakSet()
-# This maps each stream of the application to the name of the actor that it follows, or to "".
-_streams: Final[weakref.WeakKeyDictionary[Endless, tuple[str, weakref.ref[object] | None]]] = weakref.WeakKeyDictionary()
+_streams: Final[weakref.WeakKeyDictionary[Endless, _Holder]] = weakref.WeakKeyDictionary()
 forks.reset_after_fork(_streams.clear)
 
 
@@ -214,17 +233,52 @@ def watch_server() -> None:
     """Let this process's server wait for the functions. Cheap to call again."""
     if (server := getattr(sys.modules.get("uvicorn.server"), "Server", None)) is not None:
         _watch_uvicorn(server)
+        _mark_requests(server)
 
 
-def end_with_server[E: Endless](stream: E, actor: str = "") -> E:
-    """Keep a stream from holding up the stop of uvicorn, and return it."""
-    task = None
-    if (asyncio := sys.modules.get("asyncio")) is not None:
-        with contextlib.suppress(RuntimeError):  # This thread may have no event loop.
-            task = asyncio.current_task()
-    _streams[stream] = actor, None if task is None else weakref.ref(task)
+def end_with_server[E: Endless](stream: E, actor: str = "", is_wait: bool = False) -> E:
+    """Keep a stream or a wait from holding up the stop of uvicorn, and return it."""
+    _streams[stream] = _Holder(actor, _REQUEST.get() or _own_task(), is_wait)
     watch_server()
     return stream
+
+
+def _own_task() -> weakref.ref[object] | None:
+    if (asyncio := sys.modules.get("asyncio")) is not None:
+        with contextlib.suppress(RuntimeError):  # This thread may have no event loop.
+            if (task := asyncio.current_task()) is not None:
+                return weakref.ref(task)
+    return None
+
+
+class _Wait:
+    """Passes on an answer that may never come, or else the interruption."""
+
+    def __init__(self, answer: LightFuture) -> None:
+        self.outcome: LightFuture = LightFuture()
+        self._answer = answer
+        self._began = time.monotonic()
+        self._lock = threading.Lock()
+        answer.on_done(self._pass_on)  # The answer keeps this object alive.
+
+    def _pass_on(self) -> None:
+        with self._lock:
+            self._answer.pass_to(self.outcome)
+
+    def _interrupt(self, error: CoterieError) -> None:
+        with self._lock:
+            if not self.outcome.done and time.monotonic() - self._began >= BRIEF_WAIT:
+                self.outcome.fail(error)
+
+
+def in_request() -> bool:
+    """Return whether the caller works for a request of uvicorn."""
+    return _REQUEST.get() is not None
+
+
+def until_server_stops[T](answer: LightFuture[T]) -> LightFuture[T]:
+    """Return the answer as a future that can't hold up the stop of uvicorn."""
+    return end_with_server(_Wait(answer), is_wait=True).outcome if in_request() else answer
 
 
 def outlast_server[E: Endless](stream: E) -> E:
@@ -237,8 +291,8 @@ async def _end_streams(requests: Collection[object], connections: Collection[obj
     """Interrupt each stream whose grace has passed, until no request is open.
 
     It repeats that, because a request may read again, or open another stream.
-    We can't tell whether a stream of another task or thread serves a response or the lifespan, and an error in the lifespan would fail
-    all requests. So such a stream ends only when nothing but streaming responses holds up the stop.
+    A stream that no open request has opened may feed responses, or serve the lifespan, where an error would fail all requests.
+    So such a stream ends only when nothing but streaming responses holds up the stop.
     """
     import asyncio
 
@@ -250,11 +304,11 @@ async def _end_streams(requests: Collection[object], connections: Collection[obj
         for reference in _streams.keyrefs():
             if (stream := reference()) is None or (known := _streams.get(stream)) is None:
                 continue
-            actor, task = known
-            is_of_request = task is not None and task() in requests
-            if (is_of_request or only_streaming) and time.monotonic() - began >= grace_of(actor):
+            is_of_request = known.request is not None and known.request() in requests
+            may_feed_response = only_streaming and not known.is_wait
+            if (is_of_request or may_feed_response) and time.monotonic() - began >= grace_of(known.actor):
                 stream._interrupt(
-                    Unreachable("this process's web server is stopping; end the response, so that its client resumes elsewhere")
+                    ServerStopping("this process's web server is stopping; end the response, so that its client resumes elsewhere")
                 )
         await asyncio.sleep(STREAM_CHECK)
 
@@ -293,6 +347,37 @@ def _watch_uvicorn(server: Any) -> None:
                 await resolved(run_in_thread("coterie/exit", ending.tell_nodes))
 
     server.shutdown = stop
+
+
+class _Marking:
+    """An ASGI middleware that tells streams which request has opened them."""
+
+    def __init__(self, app: Callable[..., Awaitable[None]]) -> None:
+        self.app = app
+
+    async def __call__(self, scope: dict[str, Any], *channels: object) -> None:
+        if scope["type"] != "lifespan":
+            _REQUEST.set(_own_task())
+        await self.app(scope, *channels)
+
+
+@functools.cache
+@patching("uvicorn.Server.on_tick", "a long poll behind a middleware keeps uvicorn from stopping")
+def _mark_requests(server: Any) -> None:
+    """Put `_Marking` around the application of the main thread's server.
+
+    The first tick comes before the first request. Later ticks reach a server that ran before the process had a cluster.
+    """
+    on_tick = server.on_tick
+
+    @functools.wraps(on_tick)
+    async def tick(self: Any, *args: object, **kwargs: Any) -> object:
+        app = getattr(self.config, "loaded_app", None)
+        if app is not None and not isinstance(app, _Marking) and threading.current_thread() is threading.main_thread():
+            self.config.loaded_app = _Marking(app)
+        return await on_tick(self, *args, **kwargs)
+
+    server.on_tick = tick
 
 
 def _ends_process(server: Any) -> bool:

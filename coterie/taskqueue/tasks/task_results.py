@@ -18,6 +18,7 @@ from coterie.actors.runtime.arguments import plain
 from coterie.actors.runtime.durations import seconds
 from coterie.proto.packing import pack
 from coterie.proto.record_batch import MAX_NAME
+from coterie.sdk.calls import shutdown
 from coterie.sdk.calls.run import CURRENT
 from coterie.sdk.link import Link, first_call
 from coterie.state.checks import check
@@ -96,7 +97,7 @@ class TaskResult[R]:
         with waits.Wait(waits.waiter(self._maker), blocks=True) as wait:
             while True:
                 try:
-                    task = self._found(self._ask(self._wait(wait.limit(until))))
+                    task = self._found(self._ask(self._wait(wait.limit(until)), is_wait=True))
                 except _PASSING as error:
                     time.sleep(self._pause_after(error, until))
                     continue
@@ -114,7 +115,7 @@ class TaskResult[R]:
         with waits.Wait(waits.waiter(self._maker), blocks=False) as wait:
             while True:
                 try:
-                    task = self._found(await self._aask(self._wait(wait.limit(until))))
+                    task = self._found(await self._aask(self._wait(wait.limit(until)), is_wait=True))
                 except _PASSING as error:
                     await asyncio.sleep(self._pause_after(error, until))
                     continue
@@ -201,6 +202,8 @@ class TaskResult[R]:
 
     def _pause_after(self, error: Exception, until: float) -> float:
         """Return the seconds before the next read, or raise if there is none."""
+        if isinstance(error, shutdown.ServerStopping):
+            raise error
         if isinstance(error, pykka.ActorDeadError) and not self._node().is_alive():  # This process has stopped its cluster object.
             raise error
         if (left := until - time.monotonic()) <= 0:
@@ -210,17 +213,21 @@ class TaskResult[R]:
             raise kind(f"the state of task {self.id!r} is unknown: {describe(error)}; wait longer") from error
         return min(left, PAUSE)
 
-    def _ask(self, message: StateCommand | StateRead) -> Any:
+    def _ask(self, message: StateCommand | StateRead, is_wait: bool = False) -> Any:
         if self._eager is not None:
             return msgspec.msgpack.encode(self._eager.records.get(self.id))
-        return first_call.within(message.timeout, self._node).ask(message)
+        node = first_call.within(message.timeout, self._node)
+        if is_wait and shutdown.in_request():
+            return shutdown.until_server_stops(node.ask(message, block=False)).get()
+        return node.ask(message)
 
-    async def _aask(self, message: StateCommand | StateRead) -> Any:
+    async def _aask(self, message: StateCommand | StateRead, is_wait: bool = False) -> Any:
         if self._eager is not None:
             return self._ask(message)
         with IMPORTING:  # The import is local, so that a service without coroutines never loads asyncio.
             from coterie.sdk.futures import resolved
-        return await resolved(self._node().ask(message, block=False))
+        answer = self._node().ask(message, block=False)
+        return await resolved(shutdown.until_server_stops(answer) if is_wait else answer)
 
     def _cancellation(self, force: bool) -> StateCommand:
         return request(ChangeTasks("cancel", self.id, time=int(time.time() * 1000), force=bool(force)))

@@ -35,7 +35,7 @@ class Patient(ClusterActor[int]):
 async def lifespan(app):
     async with cluster:
         await cluster.register(Patient, name="patient", each="key", grace="1h")
-        with blocking:
+        with blocking, blocking.lock("taken"):
             app.state.background = asyncio.create_task(drain(cluster.map("settings").watch()))
             yield
 
@@ -55,7 +55,37 @@ STREAMS = {
     "map": lambda: cluster.map("flags").watch(),
     "store": lambda: values(cluster.store("results").watch(["a"])),
     "broadcasts": lambda: cluster.listen("news"),
+    "events": cluster.events,
 }
+
+@app.middleware("http")
+async def in_another_task(request, call_next):
+    return await call_next(request)
+
+async def result():
+    await (await cluster.task(name="never")(drain).using(delay="1h").aenqueue(None)).aresult()
+
+async def lock():
+    async with cluster.lock("taken"):
+        pass
+
+WAITS = {
+    "watch": lambda: drain(cluster.map("flags").watch()),
+    "store": lambda: cluster.store("results").wait("a"),
+    "result": result,
+    "lock": lock,
+    "blocking-store": lambda: asyncio.to_thread(blocking.store("results").wait, "a"),
+    "blocking-events": lambda: asyncio.to_thread(lambda: list(blocking.events())),
+    "blocking-lock": lambda: asyncio.to_thread(blocking.lock("taken").__enter__),
+}
+
+@app.get("/poll/{kind}")
+async def long_poll(kind: str):
+    print(f"poll of {kind} has begun", flush=True)
+    try:
+        await WAITS[kind]()
+    except Unreachable as error:
+        return {"error": str(error), "background has ended": app.state.background.done()}
 
 @app.get("/thread")
 def in_thread():
@@ -111,7 +141,7 @@ def test_each_kind_of_stream_ends_with_an_error_after_its_grace(tmp_path):
         web.wait_line("Uvicorn running on", TIMEOUT)
         with contextlib.ExitStack() as stack:
             client = stack.enter_context(httpx.Client(base_url=f"http://127.0.0.1:{port}", trust_env=False, timeout=TIMEOUT))
-            kinds = "state", "rows", "map", "store", "broadcasts", "thread", "patient"
+            kinds = "state", "rows", "map", "store", "broadcasts", "events", "thread", "patient"
             *streams, patient = (stack.enter_context(client.stream("GET", kind)).iter_lines() for kind in kinds)
             assert [next(each) for each in (*streams, patient)] == ["open"] * len(streams) + ["0"]
             web.process.terminate()
@@ -141,6 +171,29 @@ def test_a_plain_request_leaves_the_streams_of_the_lifespan_alone(tmp_path):
             web.wait_line("plain has begun", TIMEOUT)
             web.process.terminate()
             assert answer.result().json() == {"background has ended": False}
+        web.process.wait(TIMEOUT)
+    finally:
+        web.kill()
+        if node := node_of(tmp_path / "data"):
+            os.kill(node, signal.SIGKILL)
+
+
+def test_each_kind_of_long_poll_ends_behind_a_middleware(tmp_path):
+    (tmp_path / "app.py").write_text(APP)
+    port = free_port()
+    variables = f"COTERIE_HOSTS={free_entry()}", f"COTERIE_DATA={tmp_path / 'data'}"
+    web = Program("env", *variables, sys.executable, "-m", "uvicorn", "app:app", "--port", str(port), cwd=tmp_path)
+    kinds = "watch", "store", "result", "lock", "blocking-store", "blocking-events", "blocking-lock"
+    try:
+        web.wait_line("Uvicorn running on", TIMEOUT)
+        with ThreadPoolExecutor(len(kinds)) as pool:
+            answers = [pool.submit(httpx.get, f"http://127.0.0.1:{port}/poll/{kind}", trust_env=False, timeout=TIMEOUT) for kind in kinds]
+            for kind in kinds:
+                web.wait_line(f"poll of {kind} has begun", TIMEOUT)
+            web.process.terminate()
+            for answer in answers:
+                assert "web server is stopping" in answer.result().json()["error"]
+                assert answer.result().json()["background has ended"] is False
         web.process.wait(TIMEOUT)
     finally:
         web.kill()
