@@ -50,6 +50,9 @@ class _Handler:
     def __hash__(self) -> int:
         return hash(self.handler)
 
+    def is_set_for(self, number: int) -> bool:
+        return signal.getsignal(number) is self
+
     def __call__(self, number: int, frame: FrameType | None) -> None:
         if self.is_repeated:
             self.is_repeated = False
@@ -115,7 +118,7 @@ class ExitGuard:
         self._exit = error
         if is_first:
             self.loop.call_soon_threadsafe(self._raise, context=contextvars.Context())
-        if is_first and signal.getsignal(number) is handler:
+        if is_first and handler.is_set_for(number):
             # `threading` takes locks, which the interrupted code may hold.
             _thread.start_new_thread(self._insist, (number, handler, _thread.get_ident()))
         else:  # The user is impatient, or the handler has replaced itself, so that we can't repeat its signal.
@@ -131,7 +134,7 @@ class ExitGuard:
     def _insist(self, number: int, handler: _Handler, main_thread: int) -> None:
         """Repeat a signal until its exit is raised. Only a signal ends a blocking call."""
         time.sleep(PATIENCE)
-        while self._exit is not None and signal.getsignal(number) is handler:
+        while self._exit is not None and handler.is_set_for(number):
             handler.is_repeated = True
             signal.pthread_kill(main_thread, number)
             time.sleep(PATIENCE)
