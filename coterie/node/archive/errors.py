@@ -14,4 +14,4 @@ class Unreadable(ArchiveError):
 
 
 class Busy(ArchiveError):
-    """The bucket is overloaded or briefly away, so the same request may succeed later."""
+    """The bucket is overloaded or briefly away, so a repeat may succeed."""

@@ -1,4 +1,4 @@
-"""Tells the exit that a signal's handler raises from a function's own `sys.exit()`.
+"""Tells the exit of a signal's handler from a function's own `sys.exit()`.
 
 A handler runs in whatever code the main thread is in. In an async function its exit would fail only that call, and inside asyncio it could
 lose a task's next step. So while our calls run on the main thread's event loop, we wrap the handlers, and the loop itself raises their exit.
