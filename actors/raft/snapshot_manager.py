@@ -97,6 +97,7 @@ class SnapshotManager:
         directory: The directory for incoming snapshots, see `Incoming`.
         ask: Sends a request to the state machine. Returns None if there is no state machine yet.
         tell: Sends a message to the Raft actor, from any thread.
+        before_squeeze: Called with an index, before a lack of disk space removes the entries up to it.
     """
 
     core: RaftCore
@@ -114,8 +115,10 @@ class SnapshotManager:
         tls: Tls | None,
         foreign_snapshots: Callable[..., ForeignSnapshots] = ForeignSnapshots,
         owner_only: bool = False,
+        before_squeeze: Callable[[int], object] = lambda index: None,
     ) -> None:
         self._log, self._ask, self._when_done, self._notes = log, ask, when_done, notes
+        self._before_squeeze = before_squeeze
         self._counts = Counters()
         complain = Complaints(f"{name}/raft", self._counts)
         self._foreign = foreign_snapshots(lambda: self.core, lambda: log.hard_state().term, self._install, when_done, complain, notes)
@@ -267,6 +270,8 @@ class SnapshotManager:
         elif self._outgoing.under_way or self._is_awaited(index):
             self._step_at = now + 1.0
         else:
+            if self._compaction.squeezed:
+                self._before_squeeze(index)
             with contextlib.suppress(DiskFull):
                 self._remove_up_to(index)
             self._step_at = now + STEP_PAUSE
@@ -301,6 +306,7 @@ class SnapshotManager:
             if serves_followers:
                 index = min(index, self.core.followers_have())
             if index >= self._log.first_index and not self._outgoing.under_way:
+                self._before_squeeze(index)
                 self._remove_up_to(index)
 
     def _remove_up_to(self, index: int) -> None:

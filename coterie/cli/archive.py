@@ -204,7 +204,7 @@ def delete_lineage(url: str, name: str, force: bool, output: str | None) -> None
             )
         names = store.names(name)
         store.delete(store.names(f"{name}/bases"))  # An interrupted deletion then leaves nothing that restores an older state.
-        store.delete(names)
+        store.delete_folder(name)
     if as_table(output):
         print_line(f"deleted the lineage {name}, with {len(names):,} objects")
     else:

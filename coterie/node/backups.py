@@ -6,15 +6,19 @@ Any other backup is stale. A node gives one only if the operator insists, or if 
 
 from __future__ import annotations
 
+import contextlib
+import queue
 import time
 from collections.abc import Callable
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any, Final
 
 import attrs
 
 from coterie import __version__
-from coterie.actors.errors import InvalidRequest, NotLeader
+from coterie.actors.errors import DeadlineExceeded, InvalidRequest, NotLeader
+from coterie.actors.management.messages import PATIENCE as COPY_PATIENCE
 from coterie.actors.management.messages import TakeBackup, TakenBackup
 from coterie.actors.quorum.topology import META_HTTP, META_MGMT, Observed
 from coterie.actors.raft.messages import GetRaftReport, MakeDurable, RaftReport, RaftSnapshot
@@ -35,8 +39,29 @@ INSIST: Final = "To get its stale data anyway, give --allow-stale, or ask for /b
 _SUFFRAGE: Final = {"voter": VOTER, "learner": NONVOTER, "staging": STAGING}
 
 
+def back_up_leader(observed: Observed, components: Components) -> TakenBackup:
+    """Take a backup of a leader, and run its steps in the calling thread.
+
+    So it also works while the supervisor stops the node.
+    """
+    steps: queue.SimpleQueue[Callable[[], object]] = queue.SimpleQueue()
+    reply = LightFuture()
+    reply.on_done(lambda: steps.put(lambda: None))
+
+    def when_done(future: LightFuture, step: Callable[[LightFuture], object]) -> None:
+        future.on_done(lambda: steps.put(partial(step, future)))
+
+    Backup(components, observed, when_done, TakeBackup(), reply).begin_as_leader()
+    with contextlib.suppress(queue.Empty):
+        while not reply.done:
+            steps.get(timeout=COPY_PATIENCE)()
+        taken: TakenBackup = reply.get()
+        return taken
+    raise DeadlineExceeded(f"{observed.me} has made no backup within {COPY_PATIENCE:g} s; check its disk")
+
+
 class Backup:
-    """One request for a backup. Its steps run in the supervisor's thread.
+    """One request for a backup. Its steps run in the thread of `when_done`.
 
     Args:
         reply: Gets the TakenBackup.
@@ -63,12 +88,21 @@ class Backup:
             raise InvalidRequest(
                 f"{me} has not caught up, so its records may be incomplete; back up another server, or try again later. {INSIST}"
             )
-        if (odd := self._components.fitness.signs.odd) and not self._insists:
-            raise InvalidRequest(f"{me} is the odd replica: {odd}. Back up another server. {INSIST}")
+        self._refuse_if_odd()
         caught_up = LightFuture()
         deadline = time.monotonic() + PATIENCE
         router.place(RoutedRequest("backup", caught_up, deadline, self._ask_self, self._ask_leader, foreign=self._follow_foreign))
         self._when_done(caught_up, lambda _: self._store())
+
+    def begin_as_leader(self) -> None:
+        """Like `begin`, but ask no other node. The reply fails unless this one leads."""
+        self._refuse_if_odd()
+        caught_up = self._ask_self()
+        self._when_done(caught_up, lambda _: self._store() if caught_up.error is None else caught_up.pass_to(self._reply))
+
+    def _refuse_if_odd(self) -> None:
+        if (odd := self._components.fitness.signs.odd) and not self._insists:
+            raise InvalidRequest(f"{self._observed.me} is the odd replica: {odd}. Back up another server. {INSIST}")
 
     # -- catching up ----------------------------------------------------------------------------------------------------------
 

@@ -287,3 +287,6 @@ class Bucket:
     def delete(self, names: Sequence[str]) -> None:
         if names:
             self._request(lambda: self._store.delete(list(names)))
+
+    def delete_folder(self, folder: str) -> None:
+        self.delete(self.names(folder))

@@ -28,12 +28,13 @@ from coterie.proto.raft_messages import LogEntry
 PLAIN: Final = b"coterie archive\x01\x00"
 ENCRYPTED: Final = b"coterie archive\x01\x01"
 NONCE: Final = 12  # A nonce has this many bytes.
-PART: Final = 8 << 20  # A part has this many bytes of a base.
+PART: Final = 8 << 20  # A part has at most this many bytes of a base.
 FOLDER: Final = 1000  # A folder has this many segments, so one request lists it.
 OVERLAP: Final = 100  # A new leader may reuse the numbers of its predecessor's last segments, but never this many.
 
 _LINEAGE: Final = re.compile(r"\d{8}T\d{6}Z-([0-9a-f]{8})-[0-9a-f]{6}")
 _BASE: Final = re.compile(r"[^/]+/bases/(\d{20})-(\d+)-[0-9a-f]{32}")
+_PART: Final = re.compile(r"[^/]+/parts/[^/]+/(\d{15})-(\d+)-[0-9a-f]{32}")
 _SEGMENT: Final = re.compile(r"[^/]+/log/\d{9}/(\d{12})-(\d+)-(\d+)-(\d+)-(\d+)-[0-9a-f]{32}")
 
 
@@ -141,6 +142,15 @@ class Lineage:
     def parts_folder(self, base: BaseName) -> str:
         return f"{self.name}/parts/{base.last:020}-{base.time}"
 
+    def leading_parts(self, base: BaseName) -> dict[str, int]:
+        """Return the parts from a base's start to its first hole, each with its end."""
+        found = filter(None, map(_PART.fullmatch, self.store.names(self.parts_folder(base))))
+        by_start = {int(each[1]): each for each in found}
+        parts, end = {}, 0
+        while part := by_start.pop(end, None):
+            end = parts[part[0]] = end + int(part[2])
+        return parts
+
     # -- segments and bases ---------------------------------------------------------------------------------------------------
 
     def put_segment(self, number: int, segment: Segment) -> int:
@@ -156,9 +166,9 @@ class Lineage:
         before, follows_gap, entries = self._value(name.name)
         return Segment(Position(*before), follows_gap, [LogEntry(*entry) for entry in entries])
 
-    def put_part(self, base: BaseName, number: int, content: bytes) -> str:
+    def put_part(self, base: BaseName, offset: int, content: bytes) -> str:
         """Upload a part of a base that has no name yet, and return the part's name."""
-        return self._put(f"{self.parts_folder(base)}/{number:06}", content)
+        return self._put(f"{self.parts_folder(base)}/{offset:015}-{len(content)}", content)
 
     def put_manifest(self, base: BaseName, manifest: Manifest) -> None:
         self._put(f"{self.name}/bases/{base.last:020}-{base.time}", pack(manifest))

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import os
 import secrets
+import shutil
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -48,6 +49,9 @@ class Store(Protocol):
 
     def delete(self, names: Sequence[str]) -> None:
         """Delete objects. A missing one is no error."""
+
+    def delete_folder(self, folder: str) -> None:
+        """Delete a folder with all that it has, even if that is no object."""
 
 
 def open_store(url: str) -> Store:
@@ -106,6 +110,9 @@ class Patient:
     def delete(self, names: Sequence[str]) -> None:
         self._repeat(self._store.delete, names)
 
+    def delete_folder(self, folder: str) -> None:
+        self._repeat(self._store.delete_folder, folder)
+
 
 class Directory:
     """A `Store` in a directory.
@@ -132,22 +139,29 @@ class Directory:
             raise ArchiveError(f"{self.url}: {error.strerror}; check that file system, and this user's permissions") from None
 
     def put(self, name: str, data: bytes) -> None:
+        with self._errors():
+            try:
+                self._write(name, data)
+            except OSError:
+                self._remove_empty_folders([name])  # An empty folder in the root would look like a lineage.
+                raise
+
+    def _write(self, name: str, data: bytes) -> None:
         path = self._root / name
         temporary = path.with_name(f".{secrets.token_hex(8)}.part")
-        with self._errors():
-            for folder in reversed(Path(name).parents[:-1]):
-                with contextlib.suppress(FileExistsError):
-                    (self._root / folder).mkdir(mode=0o700)
-                    sync_directory(self._root / folder.parent)
-            try:
-                with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-                    file.write(data)
-                    file.flush()
-                    flush(file.fileno())
-                temporary.replace(path)
-            finally:
-                temporary.unlink(missing_ok=True)
-            sync_directory(path.parent)
+        for folder in reversed(Path(name).parents[:-1]):
+            with contextlib.suppress(FileExistsError):
+                (self._root / folder).mkdir(mode=0o700)
+                sync_directory(self._root / folder.parent)
+        try:
+            with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+                file.write(data)
+                file.flush()
+                flush(file.fileno())
+            temporary.replace(path)
+        finally:
+            temporary.unlink(missing_ok=True)
+        sync_directory(path.parent)
 
     def get(self, name: str) -> bytes:
         with self._errors():
@@ -179,6 +193,14 @@ class Directory:
         with self._errors():
             for name in names:
                 (self._root / name).unlink(missing_ok=True)
-            for folder in sorted({folder for name in names for folder in Path(name).parents[:-1]}, reverse=True):
-                with contextlib.suppress(OSError):  # A folder that still has objects stays.
-                    (self._root / folder).rmdir()
+            self._remove_empty_folders(names)
+
+    def delete_folder(self, folder: str) -> None:
+        with self._errors():
+            if (self._root / folder).exists():
+                shutil.rmtree(self._root / folder)
+
+    def _remove_empty_folders(self, names: Sequence[str]) -> None:
+        for folder in sorted({folder for name in names for folder in Path(name).parents[:-1]}, reverse=True):
+            with contextlib.suppress(OSError):  # A folder that still has objects stays.
+                (self._root / folder).rmdir()

@@ -115,6 +115,19 @@ def test_a_restart_continues_its_lineage_and_a_restore_begins_another(site):
     assert [each["lineage"] for each in json.loads(clusterctl("archive", "list", site.url).stdout)["lineages"]] == [old]
 
 
+def test_a_run_that_ends_at_once_can_be_restored(site):
+    with site.cluster() as cluster:
+        book(cluster, 1)
+    assert site.books("restored") == [1]
+
+
+def test_a_lineage_without_objects_can_be_deleted(site):
+    name = "20270103T080000Z-5f1c09aa-3b7e21"
+    (site.archive / name / "log" / "000000000").mkdir(parents=True)
+    assert clusterctl("archive", "delete", site.url, name).returncode == 0
+    assert site.lineages() == []
+
+
 def test_a_copied_directory_leaves_the_lineage_of_its_original_alone(site):
     with site.cluster() as cluster:
         book(cluster, 1)

@@ -30,6 +30,9 @@ class Leader:
             raise NotLeader
         return self.report
 
+    def back_up(self):
+        raise NotLeader
+
 
 @pytest.mark.parametrize(("committed", "stored"), [(3, 5), (5, 3)], ids=["the quorum is behind", "the leader's disk is behind"])
 def test_an_entry_waits_until_it_is_committed_and_stored(tmp_path, committed, stored):
@@ -42,7 +45,8 @@ def test_an_entry_waits_until_it_is_committed_and_stored(tmp_path, committed, st
     leader = Leader()
     leader.advance(2, committed=2, stored=2)
     config = Config(node_id="n1", data_dir=tmp_path, archive=archive.as_uri(), archive_interval=0.05)
-    archiver = Archiver(config, leader.log, leader, leader, lambda: SimpleNamespace(leads=True, term=1), lambda: "cluster")
+    topology = SimpleNamespace(leads=True, term=1, leader_id="n1")
+    archiver = Archiver(config, leader.log, leader, leader.back_up, lambda: topology, lambda: "cluster")
     archiver.start()
     try:
         eventually(lambda: uploaded() == 2)

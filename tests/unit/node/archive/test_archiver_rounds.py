@@ -3,6 +3,7 @@
 import heapq
 import io
 import itertools
+import random
 import threading
 from types import SimpleNamespace
 
@@ -13,9 +14,10 @@ from coterie.actors.management.messages import TakenBackup
 from coterie.actors.messages.status import ArchiveStatus
 from coterie.actors.raft.log import FORCED_TERMS, MemoryLog
 from coterie.actors.raft.messages import GetRaftReport, ReadIndex
-from coterie.actors.runtime.futures import succeeded
-from coterie.node.archive import archiver, reading, writer
-from coterie.node.archive.archiver import EARLY, FRESH, GRACE, TICK, UNREAD, Archiver
+from coterie.node.archive import archiver, bases, pace, reading, writer
+from coterie.node.archive.archiver import EARLY, FRESH, GRACE, STOP_PATIENCE, TICK, UNREAD, Archiver
+from coterie.node.archive.bucket import TIMEOUT
+from coterie.node.archive.dropped import LongerLog
 from coterie.node.archive.lineage import ENCRYPTED, Lineage, lineages, new_name, origin_of
 from coterie.node.archive.reports import archive_meta, mismatch_warnings
 from coterie.node.archive.stores import ArchiveError, Unreadable
@@ -47,10 +49,13 @@ class Turns:
 
     def wait(self, seconds):
         if not self._is_set:
-            heapq.heappush(self._sleepers, (self.now + seconds, next(self._numbers), turn := threading.Semaphore(0)))
-            self._yielded.release()
-            turn.acquire()
+            self.sleep(seconds)
         return self._is_set
+
+    def sleep(self, seconds):
+        heapq.heappush(self._sleepers, (self.now + seconds, next(self._numbers), turn := threading.Semaphore(0)))
+        self._yielded.release()
+        turn.acquire()
 
     def thread(self, work, name):
         def run():
@@ -75,11 +80,29 @@ class Turns:
         self.now = end
 
 
+class TurnLock:
+    """A lock whose waiters let the clock move."""
+
+    def __init__(self, turns):
+        self._turns = turns
+        lock = threading.Lock()
+        self.acquire, self.release = lock.acquire, lock.release
+
+    def __enter__(self):
+        while not self.acquire(blocking=False):
+            self._turns.sleep(0.01)
+
+    def __exit__(self, *_):
+        self.release()
+
+
 class Objects(dict):
     """A store in memory. A request fails if its name contains the text `failing`."""
 
     url = URL
     failing = None
+    room = None  # The objects may have this many bytes together.
+    rate = None  # An upload sends this many bytes a second, and is cut off like that of a bucket.
 
     def __init__(self, turns):
         self._turns = turns
@@ -92,6 +115,12 @@ class Objects(dict):
 
     def put(self, name, data):
         self._request("put", name)
+        if self.room is not None and self.size + len(data) > self.room:
+            raise ArchiveError("the archive is full")
+        if self.rate:
+            self._turns.sleep(min(seconds := len(data) / self.rate, TIMEOUT))
+            if seconds > TIMEOUT:
+                raise ArchiveError("the server hasn't answered in time")
         self[name] = data
 
     def get(self, name):
@@ -114,6 +143,10 @@ class Objects(dict):
             self._request("delete", name)
             self.pop(name, None)
 
+    @property
+    def size(self):
+        return sum(map(len, self.values()))
+
     def __bool__(self):
         return True
 
@@ -134,14 +167,19 @@ class Node:
         self.run = turns.run
         self.store = Objects(turns)
         self.log = MemoryLog()
+        self.longer_log = LongerLog(self.log)
         self.leads = True
+        self.leader_id = "n1"
+        self.data = b"five"
+        self.opens = io.BytesIO
         self.term = 1
         self.cluster = "cluster"
         self.backups = []
         self.can_back_up = True
         self._folder = folder
         monkeypatch.setattr(archiver, "time", SimpleNamespace(monotonic=lambda: turns.now))
-        monkeypatch.setattr(archiver, "threading", SimpleNamespace(Event=lambda: turns))
+        monkeypatch.setattr(archiver, "threading", SimpleNamespace(Event=lambda: turns, Lock=lambda: TurnLock(turns)))
+        monkeypatch.setattr(pace, "time", archiver.time)
         monkeypatch.setattr(archiver, "NodeThread", turns.thread)
         monkeypatch.setattr(archiver, "open_store", lambda url: self.store)
         monkeypatch.setattr(writer, "now_ms", lambda: round((EPOCH + turns.now) * 1000))
@@ -150,25 +188,29 @@ class Node:
     def start(self, entries=2, seconds=5, **settings):
         self.append(entries)
         config = Config(node_id="n1", data_dir=self._folder, **{"archive": URL} | settings)
-        self.archiver = Archiver(config, self.log, self, self, lambda: self, lambda: self.cluster)
+        self.turns._is_set = False
+        self.archiver = Archiver(config, self.longer_log, self, self.back_up, lambda: self, lambda: self.cluster)
         self.archiver.start()
         self.run(seconds)
 
-    def append(self, count=1):
+    def append(self, count=1, data=b"data"):
         time = time_from_unix(round(EPOCH + self.turns.now) * 10**9)
         first = self.log.last_index + 1
-        self.log.append([LogEntry(index, self.term, COMMAND, b"data", None, time) for index in range(first, first + count)])
+        self.log.append([LogEntry(index, self.term, COMMAND, data, None, time) for index in range(first, first + count)])
 
     def ask(self, message, **options):
         last = self.log.last_index
-        if isinstance(message, GetRaftReport | ReadIndex):
-            return SimpleNamespace(term=self.term, commit_index=last, stored_index=last, index=last)
+        assert isinstance(message, GetRaftReport | ReadIndex)
+        return SimpleNamespace(term=self.term, commit_index=last, stored_index=last, index=last)
+
+    def back_up(self):
+        last = self.log.last_index
         self.backups.append(self.turns.now)
         if not self.can_back_up:
             raise OSError("no backup")
         end = (last, self.log.term(last))
-        content = snapshot_of(last, term=end[1]).content
-        return succeeded(TakenBackup(backup.BackupHeader("n1", "", "", True, 1, end, end, 0, Configuration()), content))
+        content = self.opens(snapshot_of(last, data=self.data, term=end[1]).content.read())
+        return TakenBackup(backup.BackupHeader("n1", "", "", True, 1, end, end, 0, Configuration()), content)
 
     @property
     def status(self):
@@ -387,6 +429,177 @@ def test_failed_pruning_is_reported_and_repeated(node):
     keep_writing(node, 24)
     assert node.warnings == {"archive_behind": "the leader can't maintain the archive: the bucket is down"}
     assert 2 <= min(node.store.pauses("delete ")) <= max(node.store.pauses("delete ")) <= 4
+
+
+# -- full disks -------------------------------------------------------------------------------------------------------------------------
+
+
+def noise(size):
+    return random.Random(size).randbytes(size)
+
+
+class Stream(io.BytesIO):
+    """A snapshot for whose file the disk had no room."""
+
+    def seekable(self):
+        return False
+
+
+@pytest.fixture
+def full_disk(monkeypatch):
+    def refuse(*_):
+        raise OSError("no space")
+
+    monkeypatch.setattr(bases, "require_spare", refuse)
+
+
+def test_entries_that_a_full_disk_takes_from_the_log_leave_no_gap(node):
+    node.start()
+    for _ in range(3):
+        node.append(5)
+        node.longer_log.keep(node.log.last_index - 1)
+        node.log.compact(node.log.last_index - 1)
+    node.run(1)
+    assert (len(node.backups), node.restorable, node.warnings) == (1, 17, {})
+
+
+@pytest.mark.parametrize(("limit", "value"), [("KEPT_ENTRIES", 4), ("KEPT_BYTES", 16)])
+def test_only_the_latest_of_those_entries_stay_in_memory(node, monkeypatch, limit, value):
+    monkeypatch.setattr(f"coterie.node.archive.dropped.{limit}", value)
+    node.start()
+    node.append(10)
+    node.longer_log.keep(10)
+    node.log.compact(10)
+    assert [entry.index for entry in node.longer_log.entries(node.longer_log.first_index, 12, 1000)] == [7, 8, 9, 10, 11, 12]
+    node.run(5)
+    assert (len(node.backups), node.restorable, list(node.warnings)) == (2, 12, ["archive_gap"])
+
+
+@pytest.mark.parametrize("opens", [io.BytesIO, Stream])
+def test_a_base_needs_no_room_on_the_data_disk(node, full_disk, tmp_path, opens):
+    node.opens, node.data = opens, noise(3 << 20)
+    node.start()
+    assert (node.restorable, node.status.why, list(tmp_path.iterdir())) == (2, "", [])
+
+
+@pytest.mark.parametrize("opens", [io.BytesIO, Stream])
+def test_a_damaged_snapshot_becomes_no_base(node, tmp_path, opens):
+    node.opens = lambda content: opens(content[:-1])
+    node.start()
+    assert "cut off" in node.status.why
+    assert (node.store.having("/bases/"), list(tmp_path.iterdir())) == ([], [])
+
+
+def test_a_base_that_waits_for_the_archive_leaves_a_full_disk(node, tmp_path, monkeypatch):
+    node.store.failing = "/parts/"
+    node.start(seconds=2)
+    assert list(tmp_path.iterdir())
+    node.store.failing = ""
+    node.append()
+    monkeypatch.setattr(archiver, "spare", lambda directory: -1)
+    node.run(2)
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_full_archive_deletes_its_expired_bases_and_recovers(node, restarts):
+    node.data = noise(100_000)
+    node.start(archive_keep=28)
+    keep_writing(node, 20)
+    node.store.room = node.store.size + 150_000
+    node.data = noise(300_000)
+    node.append(5)
+    node.log.compact(node.log.last_index)
+    node.run(6)
+    assert node.status.why == "the archive is full"
+    if restarts:
+        node.archiver.close(finish=False)
+        node.start(archive_keep=28)
+    node.run(30)
+    assert (node.status.why, node.restorable) == ("", node.log.last_index)
+
+
+def test_the_parts_of_an_abandoned_base_make_room_for_the_next(node, full_disk):
+    node.data = noise(300_000)
+    node.store.room = 250_000
+    node.start()
+    node.store.room = 350_000
+    node.term += 1
+    node.append()
+    node.run(5)
+    assert (node.status.why, node.restorable) == ("", 3)
+
+
+# -- short runs and slow uplinks --------------------------------------------------------------------------------------------------------
+
+
+def test_a_slow_uplink_gets_its_base_and_a_burst_of_entries(node):
+    node.store.rate = 30_000
+    node.data = noise(2_000_000)
+    node.start(seconds=80)
+    assert (node.status.why, node.restorable) == ("", 2)
+    node.append(40, noise(50_000))
+    node.run(80)
+    assert (node.status.why, node.restorable) == ("", 42)
+
+
+def test_a_stop_stores_the_base_that_is_due(node, caplog):
+    node.start(seconds=0)
+    node.archiver.close(finish=True)
+    assert (node.restorable, caplog.text) == (2, "")
+
+
+def test_short_runs_continue_one_base_and_warn_until_it_is_stored(node, tmp_path, caplog):
+    node.store.rate = 100_000
+    node.data = noise(1_000_000)
+    runs = 0
+    while not node.store.having("/bases/"):
+        assert caplog.text.count("stops before its archive is complete (it has no base yet)") == runs < 6
+        node.start(seconds=0)
+        began = node.turns.now
+        node.archiver.close(finish=True)
+        assert node.turns.now - began <= STOP_PATIENCE
+        node.run(TIMEOUT)  # The last request ends.
+        runs += 1
+    node.start()
+    assert runs > 1 and node.store.size < 1_100_000
+    assert (len(node.backups), node.restorable, list(tmp_path.iterdir())) == (1, node.log.last_index, [])
+
+
+@pytest.mark.parametrize("keeps", [0, 10, -1])
+def test_a_base_whose_file_is_cut_off_is_taken_again(node, tmp_path, keeps):
+    node.store.failing = "/parts/"
+    node.start()
+    node.archiver.close(finish=True)
+    (file,) = tmp_path.iterdir()
+    file.write_bytes(file.read_bytes()[:keeps])
+    node.store.failing = None
+    node.start()
+    assert (len(node.backups), node.restorable) == (2, 4)
+
+
+def test_short_runs_take_later_bases_and_prune(node):
+    for _ in range(20):
+        node.start(seconds=0, archive_keep=28)
+        node.archiver.close(finish=True)
+        node.run(7)
+    assert (len(node.backups), len(node.store.having("/bases/")), node.restorable) == (20, 4, 40)
+
+
+def test_a_leader_that_has_handed_over_leaves_the_base_to_its_successor(node, monkeypatch, caplog):
+    node.start(seconds=0)
+    monkeypatch.setattr(node, "ask", lambda message, **options: SimpleNamespace(term=2, commit_index=2, stored_index=2))
+    node.archiver.close(finish=True)
+    assert (node.backups, caplog.text) == ([], "")
+
+
+def test_a_follower_deletes_its_unfinished_base(node, tmp_path):
+    node.store.failing = "/parts/"
+    node.start()
+    assert list(tmp_path.iterdir())
+    node.leads, node.leader_id = False, "n2"
+    node.run(1)
+    assert list(tmp_path.iterdir()) == []
 
 
 # -- founding ---------------------------------------------------------------------------------------------------------------------------

@@ -2,11 +2,13 @@
 
 import io
 import random
+from contextlib import closing
 from copy import deepcopy
 
 import pytest
 
 from coterie.actors.errors import InvalidRequest
+from coterie.actors.management.messages import TakenBackup
 from coterie.actors.raft.log import MemoryLog
 from coterie.node.archive import reading, writer
 from coterie.node.archive.lineage import CannotOpen, Lineage, iso, lineages
@@ -75,12 +77,14 @@ class Node:
             pass
         return moment
 
-    def base(self, persist=lambda put: put()):
+    def base(self, meanwhile=lambda: None):
         end = (self.log.last_index, 1)
         header = backup.BackupHeader("n1", "", "", True, 1, end, end, 0, Configuration())
-        content = b"".join(backup.frames(header, snapshot_of(end[0]).content))
+        taken = TakenBackup(header, snapshot_of(end[0]).content)
         self.world.now += 1
-        self.writer.put_base(lambda: (header, io.BytesIO(content)), persist)
+        with closing(self.writer.begin_base(lambda: taken, self.world.root / "base", lambda: True)) as upload:
+            meanwhile()
+            assert self.writer.continue_base(upload)
         self.writer.audit()
         return self.world.now
 
@@ -192,10 +196,9 @@ def test_a_damaged_last_segment_is_not_skipped_if_the_base_has_only_its_first_en
 def test_a_restore_has_the_entries_that_were_uploaded_during_a_slow_base(world):
     node = founded(world)
 
-    def put_slowly(put):
+    def put_slowly():
         for _ in range(12):  # These segments fill more folders than a restore looks back.
             node.upload()
-        return put()
 
     node.upload()
     node.base(put_slowly)
@@ -350,14 +353,26 @@ def test_pruning_keeps_a_segment_that_straddles_the_base_and_no_unfinished_uploa
     assert (world.restore(), unfinished.exists()) == ((4, node.history[3:]), False)
 
 
-def test_nothing_is_pruned_while_the_latest_state_is_missing(world):
+def test_a_lineage_that_lacks_its_latest_state_keeps_what_the_best_restore_needs(world):
     node = founded(world)
-    node.upload(), node.base(), node.upload()
+    node.upload(), node.base(), node.upload(), node.upload()
     world.objects("log/*/*")[-1].unlink()
     world.now += int(30 * DAY * 1000)
     node.writer.audit()
     node.writer.prune(WEEK)
-    assert len(world.objects("bases/*")) == 2
+    assert node.writer.why_not_whole
+    assert (len(world.objects("bases/*")), world.restore()) == (1, (4, node.history[3:4]))
+
+
+def test_nothing_is_pruned_while_the_latest_manifest_is_damaged(world):
+    node = founded(world)
+    node.upload(), node.base()
+    world.now += int(30 * DAY * 1000)
+    node.upload(), node.base()
+    flip(world.objects("bases/*")[-1])
+    node.writer.audit()
+    node.writer.prune(WEEK)
+    assert len(world.objects("bases/*")) == 3
 
 
 def test_a_successor_continues_after_a_base_has_replaced_a_damaged_segment(world):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import secrets
 import subprocess
@@ -94,6 +95,24 @@ def test_threads_store_more_objects_than_one_request_lists_or_deletes(store):
     assert store.names("one") == names
     store.delete(names[1:])
     assert store.names("one") == names[:1]
+
+
+@both_stores
+def test_a_folder_is_deleted_with_all_its_objects(store):
+    for name in ("one/log/1", "one/bases/2", "other/log/1"):
+        store.put(name, b"x")
+    store.delete_folder("one")
+    assert (store.folders(""), store.names("other")) == (["other"], ["other/log/1"])
+
+
+def test_an_upload_to_a_full_directory_leaves_no_folder(tmp_path, monkeypatch):
+    def refuse(descriptor):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr("coterie.node.archive.stores.flush", refuse)
+    with pytest.raises(ArchiveError, match="No space left"):
+        open_store(tmp_path.as_uri()).put("one/log/0/1", b"x")
+    assert list(tmp_path.iterdir()) == []
 
 
 @both_stores
