@@ -173,7 +173,7 @@ PARTS: Final = (
     module("chaos-clients", "tests.chaos.remote", root),
     module("chaos-replicas", "tests.chaos.replicas", root),
     module("chaos-deploys", "tests.chaos.deploys"),
-    module("chaos-archive", "tests.chaos.archive", seaweed.missing_requirement),
+    module("chaos-archive", "tests.chaos.archive", lambda: seaweed.missing_requirement() or disks.missing_requirement()),
     module("stress", "tests.chaos.stress", root),
     module("failover", "tests.chaos.failover", GO),
     module("calm", "tests.chaos.calm"),

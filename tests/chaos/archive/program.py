@@ -99,6 +99,14 @@ class Shop:
             case "approve":
                 assert self._order(writer, number - 2).signal("approval", ORIGINAL) in ("stored", "too_late")
 
+    def wait_due_work(self, writer: int, count: int) -> None:
+        """Wait until a writer's timers have fired, and its delayed tasks have run."""
+        ledger = self._ledger(writer)
+        eventually(lambda: len((books := ledger.state()).reminded) == len(books.booked), "all timers fire", PATIENCE)
+        for number in range(count):
+            if kind_of(number) == "delay task":
+                self.cluster.task_result(f"{writer}-{number}").result(timeout=PATIENCE)
+
     def read(self, writer: int, count: int) -> dict[int, str]:
         """Let a writer's unfinished work end, and return what `check_prefix` needs."""
         found = dict.fromkeys(self._read_records(writer), "") | self._read_ledger(writer)
