@@ -65,7 +65,7 @@ class BaseUpload:
         self.has_failed = False
 
     def step(self) -> bool:
-        """Upload a part, and after the last one the manifest. Returns whether the base is complete.
+        """Upload the next part, and return whether the base is complete.
 
         Raises:
             ArchiveError: The step may be repeated. After `Unreadable` or any other error, the upload is useless.
@@ -158,12 +158,12 @@ def _save(draft: Draft, taken: TakenBackup, path: Path, is_wanted: Callable[[], 
 
 
 def _frames(taken: TakenBackup) -> Iterator[bytes]:
-    """Yield a backup. If its snapshot is not valid, WireError comes in place of the end."""
+    """Yield a backup. An invalid snapshot raises WireError before the end."""
     return backup.frames(taken.header, cast(IO[bytes], _CheckedSnapshot(taken)))
 
 
 class _CheckedSnapshot:
-    """Checks a snapshot while it is read, since one without a file can be read only once."""
+    """Checks a snapshot while it is read, since a stream can be read only once."""
 
     def __init__(self, taken: TakenBackup) -> None:
         self._source = _Recorder(taken.content)

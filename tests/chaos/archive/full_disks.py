@@ -78,7 +78,7 @@ class Days:
         self._tell("filled the archive's disk")
         # The state outgrows all but the sum of the old bases, and the log drops entries that the archive lacks.
         ballast = sum(path.stat().st_size for path in disk.glob("shop/*/parts/*/*")) // 4
-        cluster.map("campaign").put("ballast", random.randbytes(ballast))
+        cluster.publish("ballast", random.randbytes(ballast))
         last = cluster.status().commit_index + 2 * LOG_LENGTH
         while cluster.status().commit_index < last:
             for number in range(50):

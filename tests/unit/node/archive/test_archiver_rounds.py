@@ -381,6 +381,17 @@ def test_a_short_outage_repeats_only_the_upload_of_a_part(node):
     assert (len(node.backups), node.restorable, node.status.why) == (1, 2, "")
 
 
+def test_an_outage_during_a_base_does_not_delay_the_next(node):
+    node.store.failing = "/parts/"
+    node.start(seconds=60)
+    node.store.failing = None
+    node.run(2)
+    node.append(5)
+    node.log.compact(5)
+    node.run(5)
+    assert (node.restorable, node.status.why) == (7, "")
+
+
 def test_a_deposed_leader_gives_up_its_base(node):
     node.store.failing = "/parts/"
     node.start(seconds=2)
