@@ -29,7 +29,7 @@ from tests.chaos.tasks import Tell
 from tests.support.waiting import eventually
 
 KEEP: Final = 35  # This is `archive_keep` in seconds. A base is due after a seventh of it.
-LEFT: Final = 13 << 20  # A full data disk has this many free bytes, which is less than half of its reserve.
+LEFT: Final = 22 << 20  # A full data disk has this many free bytes. That is below its reserve, but accepted work still runs.
 
 
 @contextlib.contextmanager
@@ -128,7 +128,7 @@ def run(seed: int, directory: Path, tell: Tell) -> Counter[str]:
                 writers.finish()
             full = days.fill_data_disks(writers.histories)
     hosts.check_logs()
-    assert any("the archive lacks the entries" in path.read_text() for path in directory.glob("*/node.log")), "the log has dropped nothing"
+    assert any("the archive lacks the entries" in path.read_text() for path in directory.glob("*.log")), "the log has dropped nothing"
     restores = Restores(directory, url, key, writers.histories, Operation(0, 0), tell)
     checked = restores.python("coterie", "check", url)
     assert checked.returncode == 0, checked.stdout + checked.stderr
