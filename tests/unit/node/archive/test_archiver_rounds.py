@@ -515,7 +515,7 @@ def test_a_base_that_waits_for_the_archive_leaves_a_full_disk(node, tmp_path, mo
 @pytest.mark.parametrize("restarts", [False, True])
 def test_a_full_archive_deletes_its_expired_bases_and_recovers(node, restarts):
     node.data = noise(100_000)
-    node.start(archive_keep=28)
+    node.start(archive_keep="28s")
     keep_writing(node, 20)
     node.store.room = node.store.size + 150_000
     node.data = noise(300_000)
@@ -525,7 +525,7 @@ def test_a_full_archive_deletes_its_expired_bases_and_recovers(node, restarts):
     assert node.status.why == "the archive is full"
     if restarts:
         node.archiver.close(finish=False)
-        node.start(archive_keep=28)
+        node.start(archive_keep="28s")
     node.run(30)
     assert (node.status.why, node.restorable) == ("", node.log.last_index)
 
@@ -591,7 +591,7 @@ def test_a_base_whose_file_is_cut_off_is_taken_again(node, tmp_path, keeps):
 
 def test_short_runs_take_later_bases_and_prune(node):
     for _ in range(20):
-        node.start(seconds=0, archive_keep=28)
+        node.start(seconds=0, archive_keep="28s")
         node.archiver.close(finish=True)
         node.run(7)
     assert (len(node.backups), len(node.store.having("/bases/")), node.restorable) == (20, 4, 40)
