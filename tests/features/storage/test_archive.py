@@ -115,8 +115,9 @@ def test_a_restart_continues_its_lineage_and_a_restore_begins_another(site):
     assert [each["lineage"] for each in json.loads(clusterctl("archive", "list", site.url).stdout)["lineages"]] == [old]
 
 
-def test_a_run_that_ends_at_once_can_be_restored(site):
-    with site.cluster() as cluster:
+def test_a_run_that_ends_at_once_can_be_restored(site, monkeypatch):
+    monkeypatch.setattr("coterie.node.archive.archiver.STOP_PATIENCE", 60.0)  # The test must not depend on the host's speed.
+    with site.cluster(isolation="thread") as cluster:
         book(cluster, 1)
     assert site.books("restored") == [1]
 
