@@ -83,9 +83,21 @@ def status(choice: Choice, output: str | None, watch: str | None, count: int | N
         return
     if watch is not None or count is not None:
         raise CommandError("--wait can't be used together with --watch or --count; give one of them")
-    document = _wait_for(wait, lambda: fetch_status(choice.target()), lambda answer: status_code(answer, work=False) == OK)
+    document = _wait_for(wait, lambda: _status_after_start(choice), lambda answer: status_code(answer, work=False) == OK)
     print_answer(document, "status_view", output)
     exit_with(status_code(document, work=False))
+
+
+def _status_after_start(choice: Choice) -> Document:
+    """Fetch the status. Raises NoNode while one host has not shared its token yet."""
+    target = choice.target()
+    try:
+        return fetch_status(target)
+    except CommandError as error:
+        has_credential = target.local or target.token or target.tls is not None
+        if error.code != REFUSED or has_credential or choice.local_directory() is None:
+            raise
+        raise NoNode(error.message, REFUSED) from None
 
 
 def _wait_for[T](wait: str, ask: Callable[[], T], is_good: Callable[[T], bool]) -> T:
