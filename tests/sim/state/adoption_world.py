@@ -5,8 +5,8 @@ format 15 during the faults. Some earlier workers remain until the faults end.
 
 The books of `refund_rules` must be exact, no step runs after its result is stored, and no earlier worker gets an adopted message. Each
 order must end, unless work has followed a step's failure that its worker didn't store. Such an order may stop with `PathChanged`, and an
-operator then skips it. So may an order without options whose step's result was stored only after its `asyncio.timeout`, since the journal
-doesn't say whether the timeout has stopped that step. `adoption_bugs.py` has the deliberate bugs.
+operator then skips it. So may an order whose step's result was stored only after its `asyncio.timeout`, since the stored times look as if
+that timer had expired first. `adoption_bugs.py` has the deliberate bugs.
 
 Requeues, topics, and the deadlines of `give_up_after` are not covered. `make sim` runs this world for every seventh seed.
 """
@@ -151,7 +151,7 @@ class AdoptionWorld(RefundWorld):
         order = self.truth.by_seq.get((place, message.seq))
         journals = self.truth.state.actors.journals
         identity = Identity.of(message)[:2]
-        if self.has_finish or not isinstance(order, Order) or order.limit is not Limit.SCOPE:
+        if not isinstance(order, Order) or order.limit is not Limit.SCOPE:
             return False
         steps = [each for each in journals.entries(place[0], journal_key(place[1], *identity)) if each.label in ("ship", "label")]
         return journals.is_adopted(Party(*place), *identity) and any(each.got and each.took >= order.seconds for each in steps)
