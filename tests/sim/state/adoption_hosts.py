@@ -77,6 +77,7 @@ class _EarlierRecorder(Recorder):
             unstored.add(mark.wait)
             if mark.ask is not None:
                 self._refusals.append(mark.wait)
+                self._world.truth.stopped_asks[self._message].add(mark.wait)
             else:
                 self._world.truth.may_stop.add(self._message)
         ended = [each.wait for each in self._events if each.kind is EventKind.ENDED and each.wait not in unstored]

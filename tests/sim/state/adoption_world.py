@@ -4,7 +4,7 @@ Workers of 0.11.0 begin orders without options or with `finish=True`, beside tod
 format 15 during the faults. Some earlier workers remain until the faults end.
 
 The books of `refund_rules` must be exact, no step runs after its result is stored, and no earlier worker gets an adopted message. Each
-order must end, unless work has followed a step's failure that its worker didn't store. Such an order may stop with `PathChanged`, and an
+order must end, unless work has followed a failure that its worker didn't store. Such an order may stop with `PathChanged`, and an
 operator then skips it. So may an order whose step's result was stored only after its `asyncio.timeout`, since the stored times look as if
 that timer had expired first. `adoption_bugs.py` has the deliberate bugs.
 
@@ -13,6 +13,7 @@ Requeues, topics, and the deadlines of `give_up_after` are not covered. `make si
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Collection
 from typing import Any
 
@@ -38,6 +39,7 @@ class AdoptionTruth(RefundTruth):
 
     Attributes:
         may_stop: The place and `seq` of each message in which work has followed a failure that was never stored.
+        stopped_asks: The ids of the asks that each message has stopped waiting for. One that was never stored is such a failure too.
         by_seq: The job of each message that has had an attempt, by its place and `seq`.
         skipped: The orders whose books an operator must check.
     """
@@ -45,6 +47,7 @@ class AdoptionTruth(RefundTruth):
     def __init__(self, world: Any) -> None:
         super().__init__(world)
         self.may_stop: set[tuple[Place, int]] = set()
+        self.stopped_asks: defaultdict[tuple[Place, int], set[bytes]] = defaultdict(set)
         self.by_seq: dict[tuple[Place, int], Job] = {}
         self.skipped: set[Job] = set()
 
@@ -142,9 +145,14 @@ class AdoptionWorld(RefundWorld):
             name, key = place
             error = (state.actors.keyed[name].rows.head(key) if key else state.actors[name]).error
             for message in mailbox_of(state, place)[:1] if error.startswith("PathChanged") else ():
-                if (place, message.seq) in self.truth.may_stop or self._has_late_result(place, message):
+                if self._lacks_failure(place, message) or self._has_late_result(place, message):
                     self.truth.skipped.add(self.truth.by_seq[place, message.seq])
                     self._command(SkipMessage(name, key, id_of_message(message)))
+
+    def _lacks_failure(self, place: Place, message: Message) -> bool:
+        entries = self.truth.state.actors.journals.entries(place[0], journal_key(place[1], *Identity.of(message)[:2]))
+        unstored = self.truth.stopped_asks[place, message.seq] - {each.id for each in entries}
+        return (place, message.seq) in self.truth.may_stop or bool(unstored)
 
     def _has_late_result(self, place: Place, message: Message) -> bool:
         """Return whether an adopted step inside `asyncio.timeout` has a stored duration above that limit."""

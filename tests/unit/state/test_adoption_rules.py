@@ -100,6 +100,14 @@ def test_an_ask_without_an_answer_ends_before_the_work_that_has_followed_it(call
     assert call.path.events[1].label == paths.UNANSWERED
 
 
+def test_a_stopped_ask_stays_open_if_the_work_after_it_was_never_stored(call):
+    call.ask(call.party, BOB)
+    call.get(ASK, is_final=True)
+    call.reply(BOB, "error")
+    assert call.adopt() == [("ask", "ask")]
+    assert [entry.is_final for entry in call.page().entries if entry.id == ASK] == [False]
+
+
 @pytest.mark.parametrize("is_final", [False, True])
 def test_the_error_of_a_callee_is_part_of_the_path_only_if_work_has_followed(call, is_final):
     call.ask(call.party, BOB)
