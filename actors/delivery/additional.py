@@ -189,6 +189,7 @@ class AdditionalConsumer(Consumer):
     def _drop(self, name: str) -> None:
         if (topic := self.topics.pop(name, None)) is not None:
             self._forget(topic)
+            self._trials.leave(topic)
         self._acks.acked.pop(name, None)
         self._failing.pop(name, None)
         self._retries.pop(name, None)

@@ -15,6 +15,7 @@ from collections.abc import Callable, Hashable, Iterator, Mapping
 from functools import partial
 from itertools import islice
 from typing import Any, Final
+from weakref import WeakValueDictionary
 
 import attrs
 import pykka
@@ -28,6 +29,7 @@ from coterie.actors.delivery.dead_letters import Letters
 from coterie.actors.delivery.settings import DeliverySettings
 from coterie.actors.delivery.skips import Skips
 from coterie.actors.delivery.topic_queue import TopicQueue
+from coterie.actors.delivery.trials import Trials
 from coterie.actors.disk.lmdb_format import Damaged
 from coterie.actors.errors import HandlerFailed, RejectRecord, describe
 from coterie.actors.handler_messages import ALL_TOPICS, OF_PROCESS, Deliver, Delivered
@@ -65,6 +67,12 @@ class DeliveryContext:
     forgotten: int = 0  # This counts the named handlers that have ended and have not returned in time.
     # These consumers need a `flush`. The actor visits no others, so idle handlers cost nothing.
     due: dict[Consumer, None] = attrs.field(factory=dict)
+    trials: WeakValueDictionary[object, Trials] = attrs.field(factory=WeakValueDictionary)  # Each key is a result of `_process_of`.
+
+
+def _process_of(handler: Any) -> Any:
+    """Return the other process in which a handler runs, or else the handler itself."""
+    return getattr(handler, "process", handler)
 
 
 class Consumer:
@@ -112,6 +120,7 @@ class Consumer:
         self._moved: dict[str, int] = {}  # This maps topics to cursors that the buffer writer has not been sent yet.
         self._unknown: list[tuple[int, int]] = []  # Each item is an unreported range (first, last) of log entries whose records are lost.
         self.handler: Any = None
+        self._trials = Trials()  # The consumers whose handlers are in one process share this object.
         self.handler_died = False  # A dead handler needs a warning, unlike a node that never had a handler.
         self._end_logged = False
         self._expire_at: float | None = None  # At this monotonic time, the node stops keeping records for a named handler that has ended.
@@ -157,8 +166,8 @@ class Consumer:
         if self._moved:
             self._store_cursors()
 
-    def _when_done(self, future: LightFuture, then: Callable[[LightFuture], object], at_once: bool = False) -> None:
-        self._context.actor.when_done(future, partial(self._continue, then), at_once=at_once)
+    def _when_done(self, future: LightFuture, then: Callable[[LightFuture], object]) -> None:
+        self._context.actor.when_done(future, partial(self._continue, then))
 
     def _continue(self, then: Callable[[LightFuture], object], future: LightFuture) -> None:
         if not self.closed:
@@ -284,7 +293,9 @@ class Consumer:
         self._expire_at, self._end_logged = self._handler_since + HANDLER_PATIENCE if died and self.name else None, False
         self.letters.withdraw()
         self._keep_records(ref is not None)
+        before, self._trials = self._trials, Trials() if ref is None else self._context.trials.setdefault(_process_of(ref), Trials())
         for topic in self.topics.values():
+            before.leave(topic)
             if ref is None:
                 self._forget(topic)
                 self._acks.acknowledge(topic.topic, topic.last)
@@ -368,9 +379,14 @@ class Consumer:
         if skipped == topic.cursor:
             self._skip(topic)
             return
-        # The last death counts only if the record was alone, which it is from the third one on.
-        if topic.deaths >= STUCK_AFTER and topic.error is not None and self._is_spent(topic):
+        if topic.lone_deaths and topic.error is not None and self._is_spent(topic):
             self._set_aside(topic, topic.error)
+            return
+        # A record that keeps its place needs no trial, which would delay the other topics at each of its attempts.
+        is_tried = topic.is_suspect and not self.keeps_order and self.letters.limit > 0
+        trials = self._trials
+        if (is_tried or trials.has_suspects) and trials.must_wait(topic, is_tried, time.monotonic(), partial(self._end_pause, topic.topic)):
+            self._retries[topic.topic] = trials.until
             return
         most = 1 if topic.cursor < topic.singly_until else MAX_RECORDS
         if skipped is not None:
@@ -393,17 +409,24 @@ class Consumer:
         topic.started = time.monotonic()
         if not topic.errors and topic.since:
             topic.since = topic.started
+        # A process that has ended already never gets the record.
+        may_count = topic.is_suspect and self.handler.is_alive() and _process_of(self.handler).is_alive()
         topic.outstanding = future = self._send(message)
-        self._when_done(future, partial(self._answered, message), at_once=True)
+        trials.sent(future)
+        self._context.actor.when_done(future, partial(self._answered, topic, message, trials, may_count), at_once=True)
 
     def _send(self, message: Deliver) -> LightFuture:
         answer: LightFuture = self.handler.ask(message, block=False)
         return answer
 
-    def _answered(self, message: Deliver, future: LightFuture) -> None:
+    def _answered(self, topic: TopicQueue, message: Deliver, trials: Trials, may_count: bool, future: LightFuture) -> None:
+        was_alone = trials.answered(topic, future)  # The other consumers of the process need this even if this one is closed.
+        if self.closed:
+            return
+        self._context.due[self] = None
         self._done(message.topic, future)
-        topic = self.topics.get(message.topic)
-        if isinstance(future.error, pykka.ActorDeadError) and topic is not None and topic.cursor == message.first_seq:
+        if isinstance(future.error, pykka.ActorDeadError) and self.topics.get(message.topic) is topic and topic.cursor == message.first_seq:
+            topic.lone_deaths += may_count and was_alone
             self._died(topic, sum(len(batch.records) for batch in message.batches()))
 
     def _done(self, name: str, future: LightFuture) -> None:
@@ -462,10 +485,12 @@ class Consumer:
 
     def _suspect(self, topic: TopicQueue) -> None:
         """Treat a record as failing if its handlers keep ending while they have it."""
-        if not topic.deaths or topic.cursor >= topic.singly_until:
+        if not topic.is_suspect:
             return
-        topic.failures = max(topic.failures, topic.deaths)
-        self._note_error(topic, HandlerFailed("its process or its actor has ended while it handled this record, or a later one"))
+        # Failures can make a dead letter, unless the record keeps its place. So a death that another record may have caused is no failure.
+        topic.failures = max(topic.failures, topic.deaths if self.keeps_order else topic.lone_deaths)
+        company = " alone" if topic.lone_deaths else ", but another record may be the cause"
+        self._note_error(topic, HandlerFailed(f"its process or its actor has ended while it had this record{company}"))
         # The pause begins when a handler is there, so that the other topics get their turn. Jitter parts the topics that died together.
         self._retries[topic.topic] = time.monotonic() + self._pause(topic.deaths) * random.uniform(0.5, 1.0)
 
@@ -473,7 +498,7 @@ class Consumer:
         if topic.error is None:
             topic.failing_since = time.monotonic()
         topic.error, topic.raised = error, type(error).__name__
-        topic.is_stuck |= topic.failures >= STUCK_AFTER
+        topic.is_stuck |= max(topic.failures, topic.deaths) >= STUCK_AFTER
         # The latest failure comes last, so that reports of a limited size reach every topic in turn.
         self._failing.pop(topic.topic, None)
         self._failing[topic.topic] = topic
@@ -523,8 +548,11 @@ class Consumer:
     def end_pauses(self, topic: str | None) -> None:
         """Retry the failing record of a topic now. None: those of all topics."""
         for name in [name for name in self._retries if topic in (None, name)]:
-            del self._retries[name]
-            self._ready[name] = self._context.due[self] = None
+            self._end_pause(name)
+
+    def _end_pause(self, name: str) -> None:
+        self._retries.pop(name, None)
+        self._ready[name] = self._context.due[self] = None
 
     def look_again(self) -> None:
         """Continue in the topics that have waited for the skips."""
@@ -548,8 +576,10 @@ class Consumer:
     def _move(self, topic: TopicQueue, cursor: int) -> None:
         before = topic.held
         if cursor != topic.cursor:
-            topic.deaths = 0
+            topic.deaths = topic.lone_deaths = 0
             topic.is_stuck = False
+            if self._trials.has_suspects:
+                self._trials.leave(topic)
             self._retries.pop(topic.topic, None)
         topic.advance(cursor - topic.cursor)
         self._count_memory(topic.held - before)

@@ -42,6 +42,7 @@ class TopicQueue:
     failures: int = 0  # The current handler has failed this many times on the record at the cursor.
     errors: int = 0  # This counts the failures since the handler last succeeded in this topic.
     deaths: int = 0  # The handler's process or actor has ended this many times while it had the record at the cursor.
+    lone_deaths: int = 0  # In this many of those deaths, the record was a suspect, and the process had no other record.
     singly_until: int = 0  # One of the records before this one may kill its process, so each of them is delivered alone.
     is_stuck: bool = False  # This is true if the record at the cursor has failed so often that publishers don't wait for it.
     raised: str = ""  # This text names the type of the last exception.
@@ -58,6 +59,11 @@ class TopicQueue:
     def idle(self) -> bool:
         """Whether all records are handled, so that `cursor` is the topic's whole state."""
         return self.cursor > self.last and self.outstanding is None and self.attempt == 1 and not self.errors
+
+    @property
+    def is_suspect(self) -> bool:
+        """Whether the record at the cursor may be one that kills its process."""
+        return self.deaths > 0 and self.cursor < self.singly_until
 
     @property
     def behind(self) -> bool:

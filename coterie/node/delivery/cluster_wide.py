@@ -231,7 +231,7 @@ class ClusterConsumer(AdditionalConsumer):
         if cursor < topic.cursor:  # The cursor may be ahead, for example if the function is newer on this node than in the cluster.
             self._forget(topic)
             topic.cursor = cursor
-            topic.deaths = 0
+            topic.deaths = topic.lone_deaths = 0
             topic.is_stuck = False
             if self.handler is not None:
                 self._acks.withdraw(name, cursor - 1)

@@ -32,6 +32,8 @@ class _RemoteRef(Ref[Any]):
     It sends records directly, which saves a thread switch for each batch.
     """
 
+    process: ServiceProcess  # Delivery uses this to find the handlers that die together.
+
     def ask_for(self, message: Any, reply: LightFuture) -> None:
         actor = self.actor
         if message.__class__ is Deliver and actor is not None and not self.actor_stopped.happened:
@@ -58,7 +60,8 @@ class RemoteHandler(Actor[HandlerMessage]):
 
     def __init__(self, process: ServiceProcess, number: int, support: CommandSupport, directory: Path) -> None:
         super().__init__()
-        self._actor_ref = _RemoteRef(self)
+        self._actor_ref = ref = _RemoteRef(self)
+        ref.process = process
         self.process, self.number, self.command_support = process, number, support
         self._directory = directory
         self.latest = succeeded()

@@ -84,6 +84,9 @@ class ServiceProcess:
     def _connect(self, sock: socket.socket, name: str, on_garbage: Callable[[], object]) -> Connection:
         return Connection(sock, name, self._respond, lambda _, unanswered: self._server.send(Closed(self, unanswered)), on_garbage)
 
+    def is_alive(self) -> bool:
+        return not self.connection.closed
+
     def call(self, handler: int, message: Any, answer: LightFuture) -> None:
         """Send a message to a handler of this process."""
         check = 0

@@ -288,3 +288,4 @@ def test_a_record_that_kills_its_process_is_found(tmp_path, each, strict):
             assert post(node, "/skip-record", topic="images.a", seq=2, name="resize")["accepted"]
         eventually(lambda: handled() == {12, 14, 20}, "the topic continues", within=120)
         assert eventually(lambda: letters(node, "images.a"), "the letter is listed") == [(2, "resize")]
+        assert letters(node, "images.b") == []
