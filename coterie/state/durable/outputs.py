@@ -252,10 +252,11 @@ class Outputs:
         drops = self._clock.format < FORMAT_15
         if mail.asks:  # `Asks` has compared it, and does so again whenever a message with its ticket arrives.
             receipts = self._table.receipts
-            # If no ask is open, another run has answered this retry while it was in the outbox.
-            if receipts.may_take_over(mail, receiver) and self._table.asks.waiting_for(mail.ticket):
+            # If no ask is open, another run may have answered this one while it was in the outbox, and only its id may be left by now.
+            may_be_answered = mail.keep > ID_TIME and not self._table.asks.waiting_for(mail.ticket)
+            if not may_be_answered and receipts.may_take_over(mail, receiver):
                 receipts.release(mail.ticket)
-            why = "" if receipts.knows(mail.ticket) else None
+            why = "" if receipts.knows(mail.ticket) or (may_be_answered and receipts.is_taken(mail.ticket, receiver)) else None
         else:
             why = self._table.check_repeat(receiver, mail, drops)
         if why is None:

@@ -18,7 +18,7 @@ from coterie.state.durable.repairs import ChangeLetters, EraseTraces
 from coterie.state.limit_warnings import crowded_message_ids
 from coterie.state.remembered_ids import ENDS, IDS, MAX_IDS, RememberedIds
 from coterie.state.tables import text_key
-from tests.support.cores.journals import ADA, Calls
+from tests.support.cores.journals import ADA, TILL, Calls
 from tests.support.cores.keys import Carts, Replica
 from tests.support.cores.salvaging import History, damage, salvaged, state_in
 from tests.support.cores.upkeep import Leader
@@ -168,9 +168,15 @@ def test_an_ask_in_the_outbox_is_refused_if_other_arguments_take_its_id():
 BOB = Party("cart", "bob")
 
 
-def ask_bob(calls):
-    ask = Ask(text_key("credit"), *calls.place(ADA), b"", "cart", mail(key="bob"))
-    calls.commit(ADA, asks=(ask,), notes=Notes(meanings={ask.id: b"meaning"}))
+def ask_bob(calls, caller=ADA):
+    ask = Ask(text_key("credit"), *calls.place(caller), b"", "cart", mail(key="bob"))
+    calls.commit(caller, asks=(ask,), notes=Notes(meanings={ask.id: b"meaning"}))
+
+
+def wait_minutes(calls, minutes):
+    for _ in range(12 * minutes):
+        calls.carts.now += 5000
+        calls.carts.do(ExpireRows())
 
 
 def fail_after_a_step(calls):
@@ -189,9 +195,7 @@ def fail_after_a_step(calls):
 def test_a_retry_continues_begun_work_under_its_id(minutes, is_queued):
     calls = Calls(Replica("restart"))
     place = fail_after_a_step(calls)
-    for _ in range(12 * minutes):
-        calls.carts.now += 5000
-        calls.carts.do(ExpireRows())
+    wait_minutes(calls, minutes)
     if is_queued:
         calls.commit(ADA, outputs=[Output("publish", "news", b"1")])
     ask_bob(calls)
@@ -201,6 +205,24 @@ def test_a_retry_continues_begun_work_under_its_id(minutes, is_queued):
     assert calls.actors.receipts.waits(mail(key="bob").ticket)
     calls.reply(BOB)
     assert calls.outcome(ADA, "credit") == calls.actors.receipts.reply(mail(key="bob").ticket).data == b"answer"
+
+
+@pytest.mark.parametrize("is_retry", [False, True])
+def test_an_ask_that_outlasts_the_ticket_of_its_id_in_the_outbox_does_not_run_again(is_retry):
+    calls = Calls(Replica("restart"))
+    calls.send(TILL)
+    if is_retry:
+        ask_bob(calls, TILL)
+        calls.reply(BOB, "error")
+        calls.send(TILL, **calls.give_up(TILL))
+        wait_minutes(calls, 12)
+    calls.commit(TILL, outputs=[Output("publish", "news", b"1")])
+    ask_bob(calls, TILL)
+    calls.carts.do(SendMail("cart", [mail(key="bob")]))
+    calls.reply(BOB)
+    wait_minutes(calls, 12)
+    calls.carts.do(SentOutbox(calls.actors.sent + len(calls.actors.outbox), 1, 1))
+    assert (calls.outcome(TILL, "credit"), calls.carts.waiting("bob")) == (b"answer", [])
 
 
 def test_a_retry_continues_begun_work_beside_the_next_use_of_its_lapsed_id():
