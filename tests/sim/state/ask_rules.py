@@ -51,7 +51,10 @@ class Observed(NamedTuple):
     """What the rules have made of an ask."""
 
     is_fresh: bool  # The ask was not open, and had no outcome.
-    run: bytes  # The ticket under which a failed message runs again, or empty for its first run.
+    run: bytes  # The new ticket under which a failed message runs again, or empty for its first ticket.
+    is_retry: bool
+    is_pending: bool  # A message with the ask's ticket was not settled yet.
+    is_sent: bool  # The rules have made a message of the ask.
     refused: set[tuple[Place, bytes]]  # The asks that have a deadlock afterwards.
 
 
@@ -97,7 +100,8 @@ class AskTruth(Truth):
         self._arrived: set[int] = set()
         self._handled: set[int] = set()
         self._failed: set[int] = set()  # The values that have been handled without an effect, in any run.
-        self._runs: defaultdict[int, list[bytes]] = defaultdict(lambda: [b""])  # The runs of each value. See `Observed.run`.
+        self._runs: defaultdict[int, list[bytes]] = defaultdict(lambda: [b""])  # The runs of each value. See `_run_of`.
+        self._first_tickets: dict[int, bytes] = {}  # by value
         self._lines = LineChecks(world.kernel, KEYED)
         self._effects: dict[int, int] = {}  # {value: its stored call}
         self._deadlocks: set[tuple[Place, int]] = set()  # by caller and value
@@ -147,13 +151,16 @@ class AskTruth(Truth):
         """Let the rules take an ask, and note the deadlocks, which a later step of the command may erase."""
         asks = self.state.actors.asks
         is_fresh = ask.id not in asks.open.get(caller, ()) and asks.outcome(caller, ask.id, ask.digest) is None
-        run = ask.mail.ticket if IDENTITY_HEADER in (ask.mail.headers or {}) else b""
+        ticket = ask.mail.ticket
+        is_retry = IDENTITY_HEADER in (ask.mail.headers or {})
+        run = b"" if ticket == self._first_tickets.setdefault(_value_of(ask.mail), ticket) or not is_retry else ticket
+        is_pending = self.state.actors.receipts.waits(ticket)
         output = Asks.ask(asks, caller, token, ask)
         self._current.setdefault((caller, ask.id), ask.digest)
         outcomes = {each: asks.outcome(*each, digest) for each, digest in self._current.items()}
         answers = {each: outcome for each, outcome in outcomes.items() if outcome is not None}
         refused = {each for each, answer in answers.items() if answer.target in (DEADLOCK, DEADLOCK_AFTER_SENDING)}
-        self._observed.append(Observed(is_fresh, run, refused))
+        self._observed.append(Observed(is_fresh, run, is_retry, is_pending, output is not None, refused))
         return output
 
     def _step(self, place: Place, step: KeyCommit | Checkpoint, handled: int, token: int) -> None:
@@ -246,7 +253,7 @@ class AskTruth(Truth):
             kernel.require(
                 not is_again or value in self._failed or value not in self._sent or wait.is_deadlock, f"once: {value} is asked anew"
             )
-            wait.run = observed.run
+            wait.run = self._run_of(value, observed)
             wait.is_deadlock = False
         if wait.callee not in self._world.places:
             return
@@ -260,6 +267,17 @@ class AskTruth(Truth):
             self._runs[value].append(wait.run)
             self._handled.remove(value)
             self._arrived.remove(value)
+
+    def _run_of(self, value: int, observed: Observed) -> bytes:
+        """Return a name for the run that a fresh ask begins or joins."""
+        runs = self._runs[value]
+        if observed.run or value in self.questions:
+            return observed.run
+        # All runs of a message with an id have the same ticket. A retry must begin a new run once the last one has failed and is settled.
+        # Another ask may do so only after a retry has failed, which frees the id.
+        has_failed = value in self._handled and value not in self._effects and not observed.is_pending
+        is_new = has_failed and (observed.is_retry or (observed.is_sent and len(runs) > 1))
+        return b"run %d" % len(runs) if is_new else runs[-1]
 
     def _break_circles(self, caller: Place, new: Wait, refused: set[tuple[Place, bytes]]) -> None:
         """Check that the asks which have got a `Deadlock` were in circles, and that none is left."""
