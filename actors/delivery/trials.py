@@ -15,7 +15,7 @@ MAX_DOUBLINGS: Final = 9  # The time for a trial is one second, and doubles with
 
 
 class Trials:
-    """The batches that all consumers have in one process, and the suspects among them."""
+    """The batches that one process has, and the topics that wait for it."""
 
     def __init__(self) -> None:
         self.until = 0.0  # While there are suspects, topics wait for them until this monotonic time.
