@@ -18,11 +18,13 @@ from importlib import import_module
 from types import TracebackType
 from typing import Any, Final
 
+from coterie.actors.errors import InvalidRequest
 from coterie.actors.host_process import forks
 from coterie.actors.host_process.contexts import restore
 from coterie.actors.orm.open_cursors import OpenCursors
 from coterie.actors.orm.query_threads import CallExecutor, QueryThreads, Upkeep
 from coterie.actors.orm.query_watch import has_uncommitted_work, in_transaction
+from coterie.actors.orm.thread_connections import any_in_atomic_block, has_own_block, outside_loop
 from coterie.actors.runtime.arguments import warn_once
 from coterie.actors.runtime.long_waits import BLOCKED_THREAD
 from coterie.transport.logs import Log
@@ -32,7 +34,8 @@ LOG: Final = Log("coterie.functions")
 
 QUERY_THREADS: Final = "query_threads"  # This is a key of `settings.COTERIE`.
 DEFAULT_QUERY_THREADS: Final = 8
-ANSWER_TIME: Final = 1.0  # A coroutine waits this many seconds to learn whether the thread of its queries is in a transaction.
+# A coroutine waits this many seconds for a busy thread that is in a transaction. It then raises, since that thread may be waiting for it.
+LONGEST_WAIT: Final = 30.0
 
 _queued: Final[list[Future[None]]] = []  # This list holds the latest clean-up that was queued in asgiref's own thread.
 forks.reset_after_fork(_queued.clear)
@@ -173,8 +176,15 @@ def close_old_connections(everything: bool = False) -> None:
 
 def in_atomic_block() -> bool:
     """Return whether this thread is inside `atomic`, apart from that of a `TestCase`."""
-    blocks = (block for connection in _connections() for block in getattr(connection, "atomic_blocks", ()))
-    return not all(getattr(block, "_from_testcase", False) for block in blocks)
+    return any(map(has_own_block, _connections()))
+
+
+def loop_is_in_atomic_block() -> bool:
+    """Return whether the caller's event loop runs inside `atomic`, as by `asyncio.run`."""
+    if "django.db" not in sys.modules:
+        return False
+    with outside_loop():
+        return in_atomic_block()
 
 
 async def queries_are_in_transaction(asks_request: bool = False) -> bool:
@@ -182,33 +192,41 @@ async def queries_are_in_transaction(asks_request: bool = False) -> bool:
 
     Args:
         asks_request: Whether to ask the thread of an ASGI request too, which serves only that request.
+
+    Raises:
+        InvalidRequest: With `asks_request`, the thread is in a transaction and doesn't answer.
     """
     sync: Any = sys.modules.get("asgiref.sync")
     if "django.db" not in sys.modules or not hasattr(sync, "ThreadSensitiveContext"):
         return False
-    if getattr(sync.AsyncToSync.executors, "current", None) is not None:  # A thread waits for this coroutine, and runs its queries.
-        return await _ask_query_thread(sync, ANSWER_TIME if asks_request else None)
-    # Any other thread may be busy, and the caller must not wait for it.
-    context = sync.SyncToAsync.thread_sensitive_context.get(None)
-    executor = None if context is None else sync.SyncToAsync.context_to_thread_executor.get(context)
-    if isinstance(executor, CallExecutor):
-        return executor.in_transaction
-    is_own_thread = threading.current_thread() in getattr(executor, "_threads", ())  # A plain view has called `asyncio.run`.
-    return asks_request and executor is not None and not is_own_thread and await _ask_query_thread(sync, ANSWER_TIME)
+    if (executor := getattr(sync.AsyncToSync.executors, "current", None)) is not None:
+        threads: Any = [executor._work_thread]  # This thread waits for the coroutine, and runs its queries.
+    else:
+        context = sync.SyncToAsync.thread_sensitive_context.get(None)
+        executor = None if context is None else sync.SyncToAsync.context_to_thread_executor.get(context)
+        if isinstance(executor, CallExecutor):
+            return executor.in_transaction
+        if executor is None or not asks_request:  # Any other thread may be busy, and the caller must not wait for it.
+            return False
+        threads = getattr(executor, "_threads", None)
+    others = None if threads is None else {thread.ident for thread in tuple(threads)} - {threading.get_ident()}
+    return others != set() and any_in_atomic_block(others) and await _ask_query_thread(sync, LONGEST_WAIT if asks_request else None)
 
 
 async def _ask_query_thread(sync: Any, timeout: float | None) -> bool:
-    """Return whether the thread of a coroutine's queries is inside `atomic`.
+    """Return whether the thread of a coroutine's queries is inside `atomic` when it is free.
 
-    A thread that doesn't answer in time counts as outside, since it may be blocked until the coroutine ends.
+    Until then, its transaction may be that of a parallel function, whose rollback doesn't concern the coroutine.
     """
     import asyncio  # The import costs nothing here, because the caller has already loaded asyncio.
 
     answers: list[bool] = []  # The thread fills this list itself, so that a slow event loop can't miss its answer.
 
     async def ask() -> None:
-        with contextlib.suppress(RuntimeError):  # asgiref raises this if the thread has left the request, or runs the coroutine itself.
+        try:
             await sync.sync_to_async(lambda: answers.append(in_atomic_block()))()
+        except RuntimeError:  # asgiref raises this if the thread has left the request.
+            answers.append(False)
 
     asking = asyncio.ensure_future(ask())
     try:
@@ -216,7 +234,12 @@ async def _ask_query_thread(sync: Any, timeout: float | None) -> bool:
         await asyncio.wait([asking], timeout=timeout)
     finally:
         asking.cancel()
-    return any(answers)
+    if not answers:
+        raise InvalidRequest(
+            f"the task was not enqueued, because the thread of this coroutine's queries has been busy in a transaction for {timeout:g} s; "
+            "if that thread waits for the coroutine, let it use async_to_sync, or give the task on_commit=False"
+        )
+    return answers[0]
 
 
 def query_threads() -> int:

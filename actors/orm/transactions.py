@@ -20,6 +20,8 @@ class Transactions:
     begin: Callable[[bool | None], Callable[[Any], object] | None] | None = None
     # `in_thread` gets `on_commit` and a function. For a coroutine, it calls the function where `begin` sees the transaction.
     in_thread: Callable[[bool | None, Callable[[], Any]], Awaitable[Any]] | None = None
+    # `by_default` returns whether a task that leaves it to the project waits for the commit.
+    by_default: Callable[[], bool] = staticmethod(lambda: True)
     # `is_open` returns whether the caller is inside a transaction, apart from that of a test.
     is_open: Callable[[], bool] | None = None
     # `hold` gives a tell to the caller's transaction, which must `release` it at the commit. It returns False without a transaction.

@@ -20,6 +20,7 @@ from django.utils import timezone
 from coterie.actors.errors import InvalidRequest, UnknownTask
 from coterie.actors.host_process.forks import ProcessLock
 from coterie.actors.host_process.imports import IMPORTING
+from coterie.actors.orm.thread_connections import outside_loop
 from coterie.actors.runtime.durations import LONGEST
 from coterie.django import loading, packages, transactions
 from coterie.django.options import lower_keys
@@ -173,6 +174,16 @@ class TaskBackend(_BaseBackend):
         else:
             signal(robust=False)
         return result
+
+    async def aenqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
+        """Like `enqueue`, for a coroutine."""
+        with IMPORTING:
+            from coterie.actors.orm.databases import loop_is_in_atomic_block
+
+        if self._on_commit and loop_is_in_atomic_block():  # Django would use another thread, which doesn't see that transaction.
+            with outside_loop():
+                return self.enqueue(task, args, kwargs)
+        return await self._package.Backend.aenqueue(self, task, args, kwargs)
 
     def save_metadata(self, result_id: str, metadata: dict[str, Any]) -> None:
         """Check the metadata of django-tasks 0.11. The end of the attempt stores it."""

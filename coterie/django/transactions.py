@@ -17,6 +17,7 @@ from django.db import DEFAULT_DB_ALIAS, connections
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.host_process.imports import IMPORTING
+from coterie.actors.orm.thread_connections import has_own_block
 from coterie.actors.orm.transactions import TRANSACTIONS
 from coterie.django.options import ON_COMMIT, switch
 
@@ -36,6 +37,7 @@ def install_for_tasks() -> None:
     """Let tasks wait for Django's transactions, also in a project without our app."""
     if TRANSACTIONS.begin is not _begin:
         TRANSACTIONS.begin, TRANSACTIONS.in_thread = _begin, _in_thread
+        TRANSACTIONS.by_default = lambda: settings.configured and of_project()
 
 
 def checked(name: str, on_commit: object) -> bool:
@@ -61,12 +63,8 @@ def _in_transaction() -> list[Any]:
     return [each for each in connections.all(initialized_only=True) if each.in_atomic_block and each.commit_on_exit]
 
 
-def _has_own_block(connection: Any) -> bool:
-    return not all(block._from_testcase for block in connection.atomic_blocks)
-
-
 def _is_open() -> bool:
-    return bool(settings.configured) and any(map(_has_own_block, _in_transaction()))
+    return bool(settings.configured) and any(map(has_own_block, _in_transaction()))
 
 
 def _hold_tell(tell: HeldTell) -> bool:
@@ -84,7 +82,7 @@ def _begin(on_commit: bool | None) -> Callable[[Deferred | HeldTell], None] | No
     if not settings.configured or not (on_commit or of_project()):  # a program may import this package, and use no Django
         return None
     inside = _in_transaction()
-    own = [each for each in inside if _has_own_block(each)]
+    own = [each for each in inside if has_own_block(each)]
     # `TestCase` opens a block on each database, but `captureOnCommitCallbacks` stands in for the commit of one.
     waited = own or [each for each in inside if each.alias == DEFAULT_DB_ALIAS] or inside[:1]
     if not waited:

@@ -18,7 +18,8 @@ from typing import Final, NamedTuple
 from coterie.actors.errors import IdConflict, Indeterminate, InvalidRequest, Overloaded, UnknownTask, batch_failure, describe
 from coterie.actors.host_process import forks
 from coterie.actors.host_process.imports import IMPORTING
-from coterie.actors.orm.databases import in_atomic_block, queries_are_in_transaction
+from coterie.actors.orm.databases import in_atomic_block, loop_is_in_atomic_block, queries_are_in_transaction
+from coterie.actors.orm.thread_connections import outside_loop
 from coterie.actors.orm.transactions import TRANSACTIONS
 from coterie.actors.runtime import LightFuture, gather
 from coterie.sdk.calls.run import CURRENT
@@ -271,9 +272,17 @@ def defer(create: Callable[[], Deferred], on_commit: bool | None) -> Deferred | 
     return task
 
 
+def joins_transaction(on_commit: bool | None) -> bool:
+    """Return whether a transaction of the caller's own thread would hold a task."""
+    return in_atomic_block() and (TRANSACTIONS.by_default() if on_commit is None else on_commit)
+
+
 async def adefer[T](call: Callable[[], T], on_commit: bool | None) -> T:
     """Run a call that uses `defer`, for a coroutine."""
-    if on_commit is None:
+    if on_commit is not False and loop_is_in_atomic_block():
+        with outside_loop():
+            return call()
+    if on_commit is None and TRANSACTIONS.by_default():
         if not await queries_are_in_transaction(asks_request=True):  # Most coroutines need no other thread.
             return call()
         if TRANSACTIONS.begin is None:

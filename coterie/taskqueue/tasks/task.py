@@ -299,8 +299,15 @@ class Task[**P, R, T]:
                 deferred.run(self._reporting_duplicate(command))
             return self._enqueued(command, outcome)
 
-    async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> TaskResult[T]:
+    @inspect.markcoroutinefunction
+    def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, TaskResult[T]]:
         """Let the cluster run the function, from asyncio. See `enqueue`."""
+        # Synchronous code may pass the coroutine to the loop of another thread, where nothing leads back to the transaction.
+        if deferred.joins_transaction(self._on_commit) and self._eager() is None:
+            return _returning(self.enqueue(*args, **kwargs))
+        return self._aenqueue(args, kwargs)
+
+    async def _aenqueue(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> TaskResult[T]:
         self._refuse_bypass()
         with self._command(args, kwargs) as command:
             if (eager := self._eager()) is not None:
@@ -435,3 +442,7 @@ def local_run(name: str) -> Run:
 async def _awaited_in[T](run: Run, coroutine: Awaitable[T]) -> T:
     with Assignment(CURRENT, run):
         return await coroutine
+
+
+async def _returning[R](value: R) -> R:
+    return value

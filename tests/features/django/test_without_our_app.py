@@ -11,7 +11,8 @@ import asyncio, contextlib, django, pytest, threading
 from asgiref.sync import ThreadSensitiveContext, async_to_sync, sync_to_async
 from django.conf import settings
 from django.db import transaction
-from coterie import Cluster, UnknownTask
+from coterie import Cluster, InvalidRequest, UnknownTask
+from coterie.actors.orm import databases
 
 settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}})
 django.setup()
@@ -72,8 +73,89 @@ with cluster:
     assert [task.result(30) for task in asyncio.run(requests())] == [None] * 5
 """
 
+# The thread of each transaction waits for the coroutine, so nothing can run there.
+BLOCKED_TRANSACTIONS = """
+background = asyncio.new_event_loop()
+threading.Thread(target=background.run_forever, daemon=True).start()
 
-@pytest.mark.parametrize("program", [ROLLBACKS, BUSY_THREADS], ids=["a rollback drops tasks", "a busy thread stops no coroutine"])
+async def helper(task=charge):
+    return await task.aenqueue(1)
+
+@cluster.task(on_commit=True)
+def refund(order: int) -> None: ...
+
+ways = [
+    lambda: asyncio.run(helper()),
+    lambda: asyncio.run(helper(refund)),
+    lambda: asyncio.run_coroutine_threadsafe(charge.aenqueue(3), background).result(60),
+]
+
+def view():
+    with contextlib.suppress(LookupError), transaction.atomic():
+        dropped = [way() for way in ways]
+        raise LookupError
+    for task in dropped:
+        with pytest.raises(UnknownTask, match="rolled back"):
+            task.status()
+    with transaction.atomic():
+        sent = [way() for way in ways]
+    assert [task.result(30) for task in sent] == [None] * 3
+
+def view_that_blocks_the_queries_of_its_coroutine():
+    databases.LONGEST_WAIT = 0.01
+    with transaction.atomic(), pytest.raises(InvalidRequest, match="async_to_sync"):
+        asyncio.run_coroutine_threadsafe(helper(), background).result(60)
+
+async def request(view):
+    async with ThreadSensitiveContext():
+        await sync_to_async(view)()
+
+with cluster:
+    view()
+    asyncio.run(request(view))
+    asyncio.run(request(view_that_blocks_the_queries_of_its_coroutine))
+"""
+
+# A parallel function keeps the thread of the queries.
+PARALLEL_FUNCTIONS = """
+async def beside(block, seconds):
+    began, enqueued = threading.Event(), threading.Event()
+
+    def slow():
+        with contextlib.suppress(LookupError), block:
+            began.set()
+            assert enqueued.wait(seconds) or seconds < 60
+            raise LookupError
+
+    query = asyncio.ensure_future(sync_to_async(slow)())
+    await asyncio.to_thread(began.wait)
+    task = await charge.aenqueue(1)
+    enqueued.set()
+    await query
+    return task
+
+async def request():
+    async with ThreadSensitiveContext():
+        return [await beside(contextlib.nullcontext(), 60), await beside(transaction.atomic(), 0.1)]
+
+with cluster:
+    with contextlib.suppress(LookupError), transaction.atomic():
+        dropped = async_to_sync(beside)(contextlib.nullcontext(), 1.5)
+        raise LookupError
+    with pytest.raises(UnknownTask, match="rolled back"):
+        dropped.status()
+    assert [task.result(30) for task in asyncio.run(request())] == [None] * 2
+"""
+
+PROGRAMS = {
+    "a rollback drops tasks": ROLLBACKS,
+    "a busy thread stops no coroutine": BUSY_THREADS,
+    "a blocked transaction holds tasks": BLOCKED_TRANSACTIONS,
+    "only the caller's transaction holds a task": PARALLEL_FUNCTIONS,
+}
+
+
+@pytest.mark.parametrize("program", PROGRAMS.values(), ids=PROGRAMS)
 def test_tasks_follow_the_transactions(tmp_path: Path, program: str) -> None:
     done = subprocess.run([sys.executable, "-c", PROJECT + program], cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
     assert done.returncode == 0, done.stderr

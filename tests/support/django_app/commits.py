@@ -1,5 +1,6 @@
 """Tests of a project that enqueues inside transactions."""
 
+import asyncio
 import contextlib
 from unittest import mock
 
@@ -152,14 +153,14 @@ class Commits(Observing, TransactionTestCase):
             tasks.echo.enqueue()
 
     def test_a_coroutine_joins_the_transaction_of_its_caller(self):
-        @async_to_sync
         async def enqueue():
             return await tasks.echo.aenqueue(), await tasks.patient.aenqueue("a"), await tasks.native.aenqueue("a")
 
-        with transaction.atomic():
-            results = enqueue()
-            assert self.stored(*results) == [False] * 3
-        assert self.stored(*results, *enqueue()) == [True] * 6
+        for run in (async_to_sync(enqueue), lambda: asyncio.run(enqueue())):
+            with transaction.atomic():
+                results = run()
+                assert self.stored(*results) == [False] * 3
+            assert self.stored(*results, *run()) == [True] * 6
 
     def test_a_request_with_atomic_requests(self):
         with mock.patch.dict(connection.settings_dict, ATOMIC_REQUESTS=True):

@@ -1,0 +1,63 @@
+"""Finds Django's open transactions in threads that can't be asked.
+
+Django keeps its connections in thread-local storage, and hides them from the thread's own event loop.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import gc
+import sys
+import weakref
+from collections.abc import Collection, Iterator
+from typing import Any, Final
+
+_known: Final[weakref.WeakSet[Any]] = weakref.WeakSet()  # Once `_watch` has run, this set has each connection that was ever opened.
+
+
+def has_own_block(connection: Any) -> bool:
+    """Return whether a connection is inside `atomic`, apart from that of a `TestCase`."""
+    return not all(getattr(block, "_from_testcase", False) for block in getattr(connection, "atomic_blocks", ()))
+
+
+def any_in_atomic_block(threads: Collection[int | None] | None) -> bool:
+    """Return whether a connection that these threads can use is inside `atomic`.
+
+    Args:
+        threads: Their identifiers, or None for all threads.
+    """
+    _watch()
+    return any(has_own_block(each) and (threads is None or each._thread_ident in threads or each.allow_thread_sharing) for each in _known)
+
+
+@functools.cache
+def _watch() -> None:
+    from django.db.backends.base.base import BaseDatabaseWrapper
+    from django.db.backends.signals import connection_created
+
+    connection_created.connect(_note)
+    # The signal has missed the connections that are open already, and Django has no list of them.
+    classes = [BaseDatabaseWrapper]
+    for each in classes:
+        classes += each.__subclasses__()
+    _known.update(each for each in gc.get_referrers(*classes) if type(each) in classes and hasattr(each, "_thread_ident"))
+
+
+def _note(connection: Any, **_: object) -> None:
+    _known.add(connection)
+
+
+@contextlib.contextmanager
+def outside_loop() -> Iterator[None]:
+    """Show a coroutine the connections of the code that runs its event loop.
+
+    The block must not await.
+    """
+    events = sys.modules["asyncio"].events
+    loop = events._get_running_loop()
+    try:
+        events._set_running_loop(None)
+        yield
+    finally:
+        events._set_running_loop(loop)
