@@ -36,7 +36,7 @@ class ConfigError(CoterieError, ValueError):
     """
 
     def __init__(self, field: str, value: object, remedy: str) -> None:
-        super().__init__(f"{field}={value!r}: {remedy}")
+        super().__init__(f"{field}={value!r:.500}: {remedy}")
         self.field, self.value, self.remedy = field, value, remedy
 
 

@@ -22,7 +22,7 @@ from coterie.proto.formats import FORMAT_3
 from coterie.proto.packing import pack, unpack
 from coterie.proto.record_batch import is_name
 
-MAX_TOPICS: Final = 4096  # topics that an entry can delete
+MAX_TOPICS: Final = 4096  # An entry can delete this many topics, or store this many rules of `retain_topics`.
 MAX_RULES: Final = 1000  # maximum number of rules; a leader refuses more
 _DELETE, _RETAIN, _SETTINGS = 1, 2, 3
 

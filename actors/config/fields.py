@@ -26,6 +26,7 @@ from coterie.actors.runtime.arguments import if_valid, plain, trimmed, warn_once
 from coterie.actors.runtime.durations import LONGEST, Duration, seconds
 from coterie.proto.gossip_security import KEY_SIZES
 from coterie.proto.record_batch import MAX_NAME
+from coterie.proto.topic_command import MAX_TOPICS
 from coterie.transport.addresses import Address, format_address, is_ip, parse_address
 from coterie.transport.errors import AddressError, SecretError
 from coterie.transport.secret import parse_secrets
@@ -349,7 +350,12 @@ def retention_rules(text: str) -> tuple[Retention, ...]:
     """
     if not isinstance(text, str):
         raise ValueError("must be text such as 'logs.*: records=1000 age=24h; audit: bytes=5GB'")
-    return tuple(rule for part in _COMMENT.sub("", trimmed(text)).split(";") if part.strip() for rule in _rules(part.strip()))
+    rules = tuple(rule for part in _COMMENT.sub("", trimmed(text)).split(";") if part.strip() for rule in _rules(part.strip()))
+    if len(rules) > MAX_TOPICS:
+        raise ValueError(
+            f"has {len(rules):,} rules, but the cluster stores at most {MAX_TOPICS:,}; join topics in patterns such as 'logs.*'"
+        )
+    return rules
 
 
 retention_list: Final = _validator(retention_rules)

@@ -19,6 +19,7 @@ from coterie.actors.config import Config
 from coterie.actors.errors import ConfigError
 from coterie.actors.messages import Retention
 from coterie.actors.runtime.durations import seconds
+from coterie.proto.topic_command import Rule, StoredSettings, decode_settings, encode_rules
 
 # -- durations --------------------------------------------------------------------------------------------------------------------
 
@@ -364,3 +365,13 @@ def test_remove_dead_after_is_parsed(value, seconds):
     assert Config(node_id="n1", remove_dead_after=value).remove_dead_after == seconds
     with pytest.raises(ConfigError, match=r"^remove_dead_after="):
         Config(node_id="n1", remove_dead_after="soon")
+
+
+def test_retain_topics_takes_as_many_rules_as_the_cluster_can_store():
+    rules = [f"topic{number}: records=1" for number in range(4097)]
+    most = Config(node_id="n1", retain_topics=";".join(rules[:-1])).retention_rules()
+    settings = StoredSettings(retain_topics=tuple(Rule(rule.pattern, 1) for rule in most))
+    assert decode_settings(encode_rules([], settings)) == settings
+    with pytest.raises(ConfigError, match="4,097 rules, but the cluster stores at most 4,096") as refusal:
+        Config(node_id="n1", retain_topics=";".join(rules))
+    assert len(str(refusal.value)) < 1000
