@@ -98,9 +98,8 @@ class ClusterNeeds:
 
     def first_held(self, topic: str) -> int:
         """Return the first record that must stay even on a full disk, or `UNBOUNDED`."""
-        if self._applied < self._awaited:
-            return 1
-        return min((cursor for _, cursor in self.holders(topic)), default=UNBOUNDED)
+        # A position that has just begun to hold may need the records that the shared state has not considered yet.
+        return min([self.first_unconsidered(topic), *(cursor for _, cursor in self.holders(topic))])
 
     def holders(self, topic: str) -> list[tuple[Position, int]]:
         """Return the positions that hold a topic, each with its next record."""

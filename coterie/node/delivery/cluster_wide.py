@@ -274,13 +274,19 @@ class ClusterConsumer(AdditionalConsumer):
         commands += [Delete(self._map, key) for key in known if key != own]
         for command in commands:
             with contextlib.suppress(InvalidRequest):  # If the pattern is too long for a key, only the topics with a position count.
-                self._when_done(self._links.state(request(command)), self._announcement_ended)
+                self._when_done(self._store(command), self._announcement_ended)
 
     def _hold(self) -> None:
         """Let the position hold its records, if a process that knows this rule runs it."""
         if any(offer.holds and offer.ref.is_alive() for offer in self._offers.values()):
             self._hold_at = math.inf
-            self._when_done(self._links.state(request(PutKey(self._map, HOLDS, b"1"))), self._hold_ended)
+            self._when_done(self._store(PutKey(self._map, HOLDS, b"1")), self._hold_ended)
+
+    def _store(self, command: PutKey | Delete) -> LightFuture:
+        """Change a key of the position. That may use the disks' reserve."""
+        message = request(command)
+        message.continues = True
+        return self._links.state(message)
 
     def _hold_ended(self, answer: LightFuture) -> None:
         self._hold_at = time.monotonic() + HOLD_PAUSE
@@ -383,9 +389,7 @@ class ClusterConsumer(AdditionalConsumer):
         # The nodes that stand by acknowledge only the cluster's position, so they must leave the window too.
         key = STUCK + topic.topic
         if topic.is_stuck and not self._is_spent(topic) and (self._stored or {}).get(key) != topic.cursor:
-            command = request(PutKey(self._map, key, b"%d" % topic.cursor))
-            command.continues = True
-            self._links.state(command)  # If this request fails, the record's next failure repeats it.
+            self._store(PutKey(self._map, key, b"%d" % topic.cursor))  # If this request fails, the record's next failure repeats it.
 
     def stuck(self) -> Iterator[HandlerTrouble]:
         yield from super().stuck()

@@ -8,6 +8,7 @@ from coterie.actors.buffer.held import Cursor, HeldRecords
 from coterie.actors.buffer.memory_buffer import MemoryBuffer
 from coterie.actors.buffer.messages import Need
 from coterie.actors.buffer.needs import ClusterNeeds
+from coterie.proto.command import STATE_TOPIC
 from coterie.proto.record_batch import encode_batch
 
 BILLING = Position(Owner.CLUSTER, "billing", is_running=False)
@@ -117,3 +118,11 @@ def test_a_position_holds_without_a_process_until_it_is_forgotten() -> None:
     assert needs.holders("orders") == [(BILLING, 5)]
     needs.change("billing", Need("orders", {}, anew=False, present=False), 60)
     assert (needs.first_held("orders"), needs.holders("orders")) == (UNBOUNDED, [])
+
+
+def test_a_full_disk_keeps_the_records_that_follow_a_command_until_it_is_applied() -> None:
+    needs = ClusterNeeds()
+    needs.arrived([StoredBatch(STATE_TOPIC, 1, 1, 1, b""), StoredBatch("orders", 7, 1, 2, b"")])
+    assert needs.first_held("orders") == 7
+    needs.applied(1)
+    assert needs.first_held("orders") == UNBOUNDED
