@@ -22,7 +22,7 @@ from coterie.actors.runtime.durations import Duration, seconds
 from coterie.proto.packing import pack
 from coterie.sdk.calls import shutdown
 from coterie.sdk.futures import AsyncStream, resolved
-from coterie.sdk.link import first_call
+from coterie.sdk.link import first_call, reserve
 from coterie.sdk.link.batching import Batcher
 from coterie.sdk.payloads import encoder
 from coterie.sdk.payloads.numbering import numbering_at
@@ -218,7 +218,8 @@ class Map(_Requests[T]):
         return shutdown.end_with_server(Watch(self._copied()))
 
     def _change(self, command: commands.PutKey | commands.Delete, timeout: Duration | None) -> int:
-        revision = self._revision(command.key, first_call.within(timeout, self._node).ask(request(command, to_seconds(timeout))).result)
+        applied = reserve.ask(first_call.within(timeout, self._node), request(command, to_seconds(timeout)))
+        revision = self._revision(command.key, applied.result)
         for seen in self._behind(revision, timeout):
             seen.get()
         return revision

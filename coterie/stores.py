@@ -42,7 +42,7 @@ from coterie.proto.packing import pack
 from coterie.sdk.accepted import Write
 from coterie.sdk.calls import shutdown
 from coterie.sdk.futures import resolved, waker
-from coterie.sdk.link import Link, first_call
+from coterie.sdk.link import Link, first_call, reserve
 from coterie.sdk.payloads import encoder
 from coterie.sdk.payloads.numbering import numbering_at
 from coterie.sdk.payloads.renames import decoder
@@ -378,7 +378,7 @@ class AsyncStore(_Requests[T]):
         return await resolved(self._node().ask(read, block=False))
 
     async def _apply(self, command: commands.Command) -> commands.Result:
-        applied = await resolved(self._node().ask(request(command), block=False))
+        applied = await resolved(reserve.submit(self._node(), request(command), work_origin.is_of_record()))
         return _result(applied.result)
 
 

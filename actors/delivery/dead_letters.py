@@ -23,6 +23,7 @@ from coterie.actors.errors import Indeterminate, describe
 from coterie.actors.handler_messages import FOR_HANDLER, REQUEUED
 from coterie.actors.management.shown_letters import application_headers, read_letter
 from coterie.actors.messages import DeadLetter, DeadLettered, Failing, Publish
+from coterie.actors.pending_publishes import may_use_reserve
 from coterie.actors.runtime import LightFuture, WhenDone
 from coterie.actors.runtime.durations import brief_duration
 from coterie.proto import warning_kinds
@@ -189,7 +190,10 @@ class Letters:
             del self._pending[topic]
             self._written(topic, future.get().seq)
         else:
-            letter.refused, letter.due = describe(future.error), time.monotonic() + self._retry
+            # The record holds its place on the disk until its letter is stored, so a letter may use the reserve at once.
+            begins_reserve = may_use_reserve(future.error) and not letter.publish.uses_reserve
+            letter.publish.uses_reserve = may_use_reserve(future.error)
+            letter.refused, letter.due = describe(future.error), time.monotonic() + (0.0 if begins_reserve else self._retry)
             if isinstance(future.error, Indeterminate) and not letter.in_doubt:
                 letter.in_doubt = True
                 _LOG.warning("a dead letter for %r got no answer and is sent again; after a long outage, it may be listed twice", topic)

@@ -219,7 +219,7 @@ class PublishQueue:
         if message.class_name:
             record = _with_headers(record, {CLASS_HEADER: message.class_name})
             size = record_size(record)
-        self._add_one(check_topic(message.topic), record, size, message.timeout, message.acks, reply)
+        self._add_one(check_topic(message.topic), record, size, message.timeout, message.acks, reply, message.uses_reserve)
 
     def add_command(self, channel: str, record: Record, timeout: float, reply: Any) -> None:
         """Queue a command. `reply` has the methods of a future. Raises Overloaded."""
@@ -377,12 +377,13 @@ class PublishQueue:
         records = [[each, None, _class_header(name)] if name else each for each, name in zip(data, names, strict=True)]
         return records, sum(map(record_size, records))
 
-    def _add_one(self, topic: str, record: Record, size: int, timeout: float | None, acks: Acks, reply: Any) -> None:
+    def _add_one(self, topic: str, record: Record, size: int, timeout: float | None, acks: Acks, reply: Any, forced: bool = False) -> None:
         self._check_room(topic, 1, size)
         backlog = self.active.get(topic)
         chunk = backlog.filling if backlog is not None else None
-        if chunk is None or chunk.acks != acks or chunk.timeout != timeout:
+        if chunk is None or chunk.acks != acks or chunk.timeout != timeout or chunk.forced != forced:
             chunk = self._begin(topic, timeout, acks)
+            chunk.forced = forced
         chunk.records.append(record)
         chunk.replies.append(reply)
         chunk.size += size

@@ -16,7 +16,7 @@ from coterie.actors.commands.tracking import COMMITTED, FORGOTTEN, RESULT_LOST
 from coterie.actors.errors import CoterieError, Indeterminate, describe
 from coterie.actors.host_process.contexts import BlockVariable
 from coterie.actors.messages import Applied
-from coterie.sdk.link import Link
+from coterie.sdk.link import Link, reserve
 from coterie.state.messages import AppliedBatch, StateCommand, random_id
 from coterie.transport.logs import Log
 
@@ -90,7 +90,8 @@ class Write:
         try:
             node = self._node()
             self._in_doubt = True  # The flag is set before the request is sent, because a signal handler may raise during `ask`.
-            return node.ask(self._message)
+            answer: Answer = reserve.ask(node, self._message)
+            return answer
         except Indeterminate as error:
             self.unanswered(error)
             raise

@@ -39,6 +39,11 @@ def is_accepted() -> bool:
     return current_sender().startswith(("message", "task", "record"))
 
 
+def is_of_record() -> bool:
+    """Return whether a stored record is running the caller."""
+    return current_sender().startswith("record")
+
+
 def of_caller() -> int:
     """Return the standing of a task that the caller enqueues now."""
     if _continues.get():

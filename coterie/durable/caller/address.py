@@ -67,6 +67,7 @@ from coterie.state.durable.repairs import CancelMessage, CancelOutcome, SignalMe
 from coterie.state.durable.replies import decode_actor, lost_to_damage, unknown_actor
 from coterie.state.durable.wait_queries import OF_MESSAGE, WaitQuery, decode_waits
 from coterie.state.messages import StateRead, request
+from coterie.state.work_origin import is_of_record
 from coterie.taskqueue.tasks import deferred
 
 if TYPE_CHECKING:
@@ -171,7 +172,7 @@ class _Address(Generic[M_contra, R_co, S_co, A_co]):
 
     def _submit(self, mail: Mail, seconds: float, blocks: bool = False) -> LightFuture[Output]:
         link = first_call.within(seconds, self._link)
-        call = Call(self.name, mail, clock.now() + seconds, LightFuture(), self._waits)
+        call = Call(self.name, mail, clock.now() + seconds, LightFuture(), self._waits, is_of_record())
         submit(link, call, blocks)
         return call.reply
 

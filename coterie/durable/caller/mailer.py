@@ -31,6 +31,7 @@ from coterie.actors.errors import (
     late_error,
 )
 from coterie.actors.messages import Consistency
+from coterie.actors.pending_publishes import may_use_reserve
 from coterie.actors.runtime import LightFuture
 from coterie.durable.caller.overload import SHARE, Overload
 from coterie.durable.encoding.call_waits import describe_wait
@@ -80,6 +81,8 @@ class Call:
     deadline: float
     reply: LightFuture
     waits: bool = True  # If false, the caller holds a future instead of waiting, so resolving `reply` may run code of the application.
+    of_record: bool = False  # This is true if a topic function sends the message.
+    uses_reserve: bool = False  # This is true once the disks have refused such a message, which may then use half of their reserve.
     size: int = 0
     began_at: float = 0.0
     # The earliest attempt that may have stored the message began at this time. The value is infinity if no such attempt exists.
@@ -355,7 +358,8 @@ class Mailer:
         calls: dict[Call, float] = {}  # This dict maps each call of the request to its previous `sent_at`.
         size = 0
         left = 0.0  # This many seconds remain until the latest deadline of the request's calls.
-        while queue and len(calls) < MAX_MAIL and size < MAX_DATA:
+        uses_reserve = bool(queue) and queue[0].uses_reserve
+        while queue and len(calls) < MAX_MAIL and size < MAX_DATA and queue[0].uses_reserve == uses_reserve:
             call = queue.popleft()
             # A call is also not sent again after `ID_TIME`, since the cluster may have forgotten the ticket that makes a repeat harmless.
             if now >= min(call.deadline, call.sent_at + ID_TIME):
@@ -373,6 +377,7 @@ class Mailer:
             mail[0] = with_origin(mail[0], self.process)
         command = SendMail(lane.actor, mail, ask_limits=self._limits(lane.actor, calls, now))
         message = request(command, min(ATTEMPT, max(left - LAST_ATTEMPT, left / 2)))
+        message.continues = uses_reserve
         self._ports.when_done(self._ports.ask(message), partial(self._sent, lane, calls, lane.actor in self.expected))
 
     def _sent(self, lane: _Lane, calls: dict[Call, float], expected: bool, answer: LightFuture) -> None:
@@ -435,6 +440,9 @@ class Mailer:
             if isinstance(error, PASSING) and (call.sent_at < math.inf or now < call.deadline - LAST_ATTEMPT):
                 lane.queue.appendleft(call)
                 lane.send_at = now + RETRY_PAUSE
+            elif call.of_record and not call.uses_reserve and may_use_reserve(error):
+                call.uses_reserve = True
+                lane.queue.appendleft(call)
             else:
                 self._refuse(call, error)
 

@@ -16,12 +16,13 @@ from coterie.actors.buffer.messages import StoreNow
 from coterie.actors.buffer.reader import Reader, refuse_gap
 from coterie.actors.delivery.dead_letters import letter_for
 from coterie.actors.delivery.messages import FindHandlers, ForgetHandler, FoundHandler
-from coterie.actors.errors import InvalidRequest
+from coterie.actors.errors import DiskFull, InvalidRequest
 from coterie.actors.management.field_names import named
 from coterie.actors.management.requests import Document, parse_object
 from coterie.actors.management.shown_letters import MAX_SEQ
 from coterie.actors.messages import Publish
 from coterie.actors.messages.requests import Operate
+from coterie.actors.pending_publishes import may_use_reserve
 from coterie.actors.replication.publish_checks import check_timeout, check_topic
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.procedures import Procedure
@@ -93,7 +94,14 @@ class RecordRoutes(NamedTuple):
         letter = None
         # The letter comes first, so that no failure between the two requests loses the record. A letter gets no further letter.
         if topic != self.letter_topic:
-            letter = (yield self.publish(self._letter(name, topic, order.seq, handler))).seq
+            publish = self._letter(name, topic, order.seq, handler)
+            try:
+                letter = (yield self.publish(publish)).seq
+            except DiskFull as error:  # The stuck record may hold the records that fill the disk.
+                if not may_use_reserve(error):
+                    raise
+                publish.uses_reserve = True
+                letter = (yield self.publish(publish)).seq
         yield from self._store(order, timeout)
         return {"accepted": True, "letter": letter}
 

@@ -18,11 +18,13 @@ import pykka
 
 from coterie.actors.errors import Indeterminate, SessionExpired, VersionMismatch
 from coterie.actors.host_process import forks, green
+from coterie.actors.pending_publishes import may_use_reserve
 from coterie.actors.runtime import LightFuture
-from coterie.sdk.link import Link
+from coterie.sdk.link import Link, reserve
 from coterie.state.codec import encode
 from coterie.state.commands import Command
 from coterie.state.messages import MAX_BATCH, MAX_BATCH_BYTES, StateCommand, outcomes_of, request_encoded
+from coterie.state.work_origin import is_of_record
 from coterie.transport.interruptions import is_interruption
 
 if TYPE_CHECKING:
@@ -44,9 +46,13 @@ class Batch[Waiter]:
 
     Args:
         timeout: Seconds for the request. None: `Config.request_timeout`.
+
+    Attributes:
+        of_record: Whether topic functions send all its commands. See `reserve`.
     """
 
-    def __init__(self, timeout: float | None = None) -> None:
+    def __init__(self, timeout: float | None = None, of_record: bool = False) -> None:
+        self.of_record = of_record
         self.timeout, self.full, self._size = timeout, False, 0
         self.commands: list[Encoded] = []
         self.sent: StateCommand | None = None
@@ -65,7 +71,7 @@ class Batch[Waiter]:
         try:
             message = self.sent = request_encoded(self.commands, self.timeout)
             message.continues = continues
-            node().ask(message, block=False).pass_to(answer)
+            reserve.submit(node(), message, self.of_record).pass_to(answer)
         except BaseException as error:
             if not is_interruption(error):
                 answer.fail(error)
@@ -111,7 +117,8 @@ class Combiner:
         if is_first and time.monotonic() >= expected_until:
             try:
                 self._busy = True
-                return self._node().ask(request_encoded([encoded], None)).result
+                answer: bytes = reserve.ask(self._node(), request_encoded([encoded], None)).result
+                return answer
             finally:
                 self._send_waiting()
         reply: LightFuture[Outcome] = LightFuture()
@@ -125,7 +132,10 @@ class Combiner:
                 reply.get(timeout=LINGER)
         if not reply.done:
             self._send_waiting()
-        return reply.get()
+        outcome = reply.get()
+        if isinstance(outcome, BaseException) and may_use_reserve(outcome) and is_of_record():  # New work can't join this repeat.
+            outcome = reserve.ask(self._node(), request_encoded([encoded], None)).result
+        return outcome
 
     def _send_waiting(self) -> None:
         self._busy = False
@@ -196,8 +206,9 @@ class Batcher:
 
         encoded, loop = encode(command), asyncio.get_running_loop()
         batch, result = self._open.get(loop), loop.create_future()
-        if batch is None or batch.full or batch.timeout != timeout:
-            batch = self._open[loop] = Batch(timeout)
+        of_record = is_of_record()
+        if batch is None or batch.full or batch.timeout != timeout or batch.of_record != of_record:
+            batch = self._open[loop] = Batch(timeout, of_record)
             loop.call_soon(self._send, loop, batch, time.monotonic())
         batch.add(encoded, result)
         return result
@@ -220,7 +231,8 @@ class Batcher:
             # The command was not applied (see `StateBatch`), so it is sent again on its own.
             elif isinstance(outcome, (SessionExpired, VersionMismatch)) and len(batch.commands) > 1:
                 now = time.monotonic()
-                alone: Batch[asyncio.Future[bytes]] = Batch(None if batch.timeout is None else max(0.001, began + batch.timeout - now))
+                left = None if batch.timeout is None else max(0.001, began + batch.timeout - now)
+                alone: Batch[asyncio.Future[bytes]] = Batch(left, batch.of_record)
                 alone.add(command, result)
                 self._send(loop, alone, now)
             else:
@@ -231,12 +243,13 @@ class Outbox:
     """Collects the commands of an actor until `flush`. See `Batch` for `timeout`.
 
     Args:
-        frees: See `StateCommand.frees`.
+        frees, continues: See `StateCommand`.
     """
 
-    def __init__(self, ports: HolderPorts, timeout: float | None = None, *, frees: bool = False) -> None:
+    def __init__(self, ports: HolderPorts, timeout: float | None = None, *, frees: bool = False, continues: bool = False) -> None:
         self._ports = ports
         self._frees = frees
+        self._continues = continues
         self._batch: Batch[Then] = Batch(timeout)
         self._unanswered, self._sent_at = 0, 0.0
 
@@ -251,6 +264,7 @@ class Outbox:
             self._unanswered, self._sent_at = self._unanswered + 1, self._ports.now()
             message = request_encoded(batch.commands, batch.timeout)
             message.frees = self._frees
+            message.continues = self._continues
             self._ports.when_done(self._ports.ask(message), partial(self._answered, batch))
 
     def flush_when_idle(self) -> float:

@@ -23,6 +23,7 @@ from coterie.actors.errors import (
     Overloaded,
     SessionExpired,
 )
+from coterie.actors.pending_publishes import may_use_reserve
 from coterie.actors.runtime import LightFuture
 from coterie.proto.packing import pack
 from coterie.sdk.holder import Holder, HolderLease, HolderPorts, Item
@@ -33,6 +34,7 @@ from coterie.state.durable.messages import KEYS
 from coterie.state.messages import OwnedChanges, StateRead
 from coterie.state.ownership import Owned, node_of
 from coterie.state.positions import PREFIX
+from coterie.state.work_origin import is_of_record
 
 FIRST_ANSWER: Final = 2.0  # A request waits at least this many seconds for its first answer, so that `wait=0` gets an answer.
 RETRY_PAUSE: Final = 0.2  # The next attempt follows this many seconds after the cluster could not answer.
@@ -63,7 +65,9 @@ class LockItem(Item):
         self.awaits_repair = True
         self.probes = False
         self.unreleased = False
+        self.of_record = is_of_record()
         # Only `LockRequests` uses the fields below.
+        self.uses_reserve = False  # This is true once the disks have refused the request of a topic function.
         self.entered: LightFuture | None = None  # This is the caller's future, until the caller has the lock.
         self.asking = False  # This is true while an `Acquire` is under way.
         self.again = False  # This is true if the request may have lost its place in the queue while an `Acquire` was under way.
@@ -101,6 +105,7 @@ class LockRequests:
         self._timed_acquires = Outbox(ports)  # Timed requests have their own outbox, because a cluster before format 8 refuses them.
         # The locks of turns have their own outbox, because their holders can free space on a full disk.
         self._turns = Outbox(ports, frees=True)
+        self._in_reserve = Outbox(ports, continues=True)
         self._check_at = math.inf
         self._probing = False  # This is true while a probe is planned or under way.
         self._probe_at = math.inf
@@ -131,6 +136,7 @@ class LockRequests:
         self._acquires.flush()
         self._timed_acquires.flush()
         self._turns.flush()
+        self._in_reserve.flush()
 
     def stop(self) -> None:
         """Tell all holders. The node releases the locks itself."""
@@ -162,7 +168,9 @@ class LockRequests:
             item.lease = HolderLease(item.ttl, self._ports.now())
         item.asking, item.retry_at = True, math.inf
         command = Acquire(item.name, self._node, self._process, item.number, item.ttl, item.wait != 0, int(self._wall() * 1000))
-        if item.timeout:
+        if item.uses_reserve:
+            self._in_reserve.add(AcquireTimed(*command, item.timeout) if item.timeout else command, partial(self._asked, item))
+        elif item.timeout:
             self._timed_acquires.add(AcquireTimed(*command, item.timeout), partial(self._asked, item))
         elif item.name.startswith((PREFIX, KEYS)):
             self._turns.add(command, partial(self._asked, item))
@@ -179,6 +187,9 @@ class LockRequests:
                 self._release(item.number, item.name)
         elif item.token:  # The stream of changes has already delivered the lock.
             return
+        elif isinstance(outcome, DiskFull) and item.of_record and not item.uses_reserve and may_use_reserve(outcome):
+            item.uses_reserve = True
+            self._ask(item)
         elif isinstance(outcome, RETRYABLE) and (item.awaits_repair or outcome.reason != UNFIT):
             item.why, item.retry_at = str(outcome), self._ports.now() + RETRY_PAUSE
         elif isinstance(outcome, BaseException):

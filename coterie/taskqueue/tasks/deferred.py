@@ -27,6 +27,7 @@ from coterie.sdk.link import Link, batching
 from coterie.state import checks, codec, commands
 from coterie.state.messages import MAX_BATCH
 from coterie.state.tasks.commands import Enqueue, id_conflict, is_celery
+from coterie.state.work_origin import is_of_record
 from coterie.taskqueue.tasks import duplicates
 from coterie.transport.interruptions import is_interruption
 
@@ -61,6 +62,7 @@ class Deferred:
         self.when_stored: list[Callable[[], object]] = []  # These callbacks run in the thread that has sent the task. They must not raise.
         self._node, self._stamp, self._key = node, stamp, command.order_key
         self._run = _running()
+        self._of_record = is_of_record()
         self._sender, self._own_id = _sender(), own_id
         self._is_caller = own_id and duplicates.is_caller(command.id)
         self._is_duplicate = False
@@ -452,6 +454,7 @@ def _send_next(left: deque[Deferred]) -> _Request | None:
             task._settle(refusal(task.name, task.id, outcome, task.queue))
         request.settled.set()
 
+    batch.of_record = all(task._of_record for task in request.tasks)
     batch.send(node, answered)
     return request
 

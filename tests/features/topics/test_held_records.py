@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import threading
 from collections.abc import Callable, Iterator
@@ -10,13 +11,26 @@ from unittest import mock
 
 import pytest
 
-from coterie import Cluster, ClusterActor, DiskFull, HandlerActor, InvalidRequest, Overloaded, Publish, PublishMany, Record, ReplicationGap
+from coterie import (
+    Cluster,
+    ClusterActor,
+    CoterieError,
+    DiskFull,
+    HandlerActor,
+    InvalidRequest,
+    Overloaded,
+    Publish,
+    PublishMany,
+    Record,
+    RejectRecord,
+    ReplicationGap,
+)
 from coterie.actors.buffer import writer
 from coterie.actors.disk.disk_watch import Reserve, Room
 from coterie.actors.messages.requests import Operate
 from coterie.actors.sender import Attempt
 from coterie.proto.raft_messages import LOW
-from coterie.state.positions import move_request
+from coterie.state.positions import HOLDS, move_request
 from coterie.testing import LocalCluster
 from tests.support.processes.commands import clusterctl
 from tests.support.waiting import eventually
@@ -310,6 +324,83 @@ def test_a_function_that_publishes_drains_its_records_on_a_full_disk(start: Star
             eventually(lambda: kept(cluster, "orders") == (3, 3) and kept(cluster, "invoices")[1] == 3)
             with pytest.raises(DiskFull):
                 cluster.publish("invoices", DATA)
+
+
+class Books(ClusterActor[None]):
+    def book(self) -> None: ...
+
+
+def test_a_function_drains_its_records_on_a_full_disk_whatever_it_sends(start: Start) -> None:
+    is_full = threading.Event()
+    run_once(start(), "orders.*")
+    with start() as cluster:
+
+        @cluster.task(queue="nobody")
+        def mail() -> None: ...
+
+        cluster.register(Books, name="ledger")
+        ledger = cluster.actor_named("ledger")
+        prices, files = cluster.map("prices"), cluster.store("files", bytes)
+
+        def in_batch() -> None:
+            with cluster.batch():
+                mail.enqueue()
+
+        def with_lock() -> None:
+            with cluster.lock("printer", wait=0):
+                pass
+
+        def reject() -> None:
+            raise RejectRecord("no such customer")
+
+        sends: dict[str, Callable[[], object]] = {
+            "enqueue": mail.enqueue,
+            "aenqueue": lambda: asyncio.run(mail.aenqueue()),
+            "batch": in_batch,
+            "tell": lambda: ledger.tell(Books.book),
+            "ask": lambda: ledger.ask(Books.book),
+            "map": lambda: prices.put("book", 1),
+            "store": lambda: files.put("invoice", b"1"),
+            "lock": with_lock,
+        }
+        ledger.ask(Books.book)
+
+        @cluster.on("orders.*", each="cluster", name="billing")
+        def bill(way: bytes) -> None:
+            assert is_full.wait(60)
+            if way == b"skip":
+                raise ConnectionError("the database is down")
+            sends.get(way.decode(), reject)()
+
+        topics = [f"orders.{way}" for way in (*sends, "letter", "skip")]
+        for topic in topics * 2:
+            cluster.publish(topic, topic.removeprefix("orders.").encode())
+        with mock.patch.object(Reserve, "_measure", return_value=Room(10 << 20, 16 << 20, LOW, 8 << 20)):
+            eventually(lambda: warned(cluster, "publishes and commands are refused"))
+            is_full.set()
+            eventually(lambda: warned(cluster, "fails on 'orders.skip' seq 1"))
+            cluster.ref.ask(Operate("skip-record", json.dumps({"name": "billing", "topic": "orders.skip", "seq": 1}).encode()))
+            eventually(lambda: all(kept(cluster, topic) == (2, 2) for topic in topics))
+            for send in sends.values():  # New work is still refused.
+                with pytest.raises(CoterieError, match="less free space than their reserve"):
+                    send()
+
+
+def test_a_function_that_begins_on_a_full_disk_holds_its_records(start: Start) -> None:
+    may_run = threading.Event()
+    with start() as cluster:
+        cluster.map("prices").put("book", 1)
+        with mock.patch.object(Reserve, "_measure", return_value=Room(10 << 20, 16 << 20, LOW, 8 << 20)):
+            eventually(lambda: warned(cluster, "publishes and commands are refused"))
+            cluster.on("orders", each="cluster", name="billing")(lambda data: may_run.wait(60))
+            try:
+                eventually(lambda: cluster.map("coterie.on/billing").get(HOLDS))
+                with Attempt(lambda: "task 1"):
+                    cluster.publish_many("orders", [DATA] * 3)
+                    await_trimming(cluster)
+                assert kept(cluster, "orders") == (1, 3)
+            finally:
+                may_run.set()
 
 
 @pytest.mark.long
