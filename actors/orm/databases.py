@@ -180,7 +180,7 @@ def in_atomic_block() -> bool:
 
 
 def loop_is_in_atomic_block() -> bool:
-    """Return whether the caller's event loop runs inside `atomic`, as by `asyncio.run`."""
+    """Return whether code inside `atomic` runs the caller's event loop."""
     if "django.db" not in sys.modules:
         return False
     with outside_loop():
@@ -214,7 +214,7 @@ async def queries_are_in_transaction(asks_request: bool = False) -> bool:
 
 
 async def _ask_query_thread(sync: Any, timeout: float | None) -> bool:
-    """Return whether the thread of a coroutine's queries is inside `atomic` when it is free.
+    """Return whether the query thread is inside `atomic` once it is free.
 
     Until then, its transaction may be that of a parallel function, whose rollback doesn't concern the coroutine.
     """

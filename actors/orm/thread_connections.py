@@ -17,7 +17,7 @@ _known: Final[weakref.WeakSet[Any]] = weakref.WeakSet()  # Once `_watch` has run
 
 
 def has_own_block(connection: Any) -> bool:
-    """Return whether a connection is inside `atomic`, apart from that of a `TestCase`."""
+    """Return whether a connection is inside `atomic`, apart from a test's."""
     return not all(getattr(block, "_from_testcase", False) for block in getattr(connection, "atomic_blocks", ()))
 
 
