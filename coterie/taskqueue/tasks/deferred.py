@@ -18,7 +18,8 @@ from typing import Final, NamedTuple
 from coterie.actors.errors import IdConflict, Indeterminate, InvalidRequest, Overloaded, UnknownTask, batch_failure, describe
 from coterie.actors.host_process import forks
 from coterie.actors.host_process.imports import IMPORTING
-from coterie.actors.orm.databases import in_atomic_block, queries_are_in_transaction
+from coterie.actors.orm.databases import in_atomic_block, loop_is_in_atomic_block, queries_are_in_transaction
+from coterie.actors.orm.thread_connections import outside_loop
 from coterie.actors.orm.transactions import TRANSACTIONS
 from coterie.actors.runtime import LightFuture, gather
 from coterie.sdk.calls.run import CURRENT
@@ -26,6 +27,7 @@ from coterie.sdk.link import Link, batching
 from coterie.state import checks, codec, commands
 from coterie.state.messages import MAX_BATCH
 from coterie.state.tasks.commands import Enqueue, id_conflict, is_celery
+from coterie.state.work_origin import is_of_record
 from coterie.taskqueue.tasks import duplicates
 from coterie.transport.interruptions import is_interruption
 
@@ -60,6 +62,7 @@ class Deferred:
         self.when_stored: list[Callable[[], object]] = []  # These callbacks run in the thread that has sent the task. They must not raise.
         self._node, self._stamp, self._key = node, stamp, command.order_key
         self._run = _running()
+        self._of_record = is_of_record()
         self._sender, self._own_id = _sender(), own_id
         self._is_caller = own_id and duplicates.is_caller(command.id)
         self._is_duplicate = False
@@ -271,9 +274,17 @@ def defer(create: Callable[[], Deferred], on_commit: bool | None) -> Deferred | 
     return task
 
 
+def joins_transaction(on_commit: bool | None) -> bool:
+    """Return whether a transaction of the caller's own thread would hold a task."""
+    return in_atomic_block() and (TRANSACTIONS.by_default() if on_commit is None else on_commit)
+
+
 async def adefer[T](call: Callable[[], T], on_commit: bool | None) -> T:
     """Run a call that uses `defer`, for a coroutine."""
-    if on_commit is None:
+    if on_commit is not False and loop_is_in_atomic_block():
+        with outside_loop():
+            return call()
+    if on_commit is None and TRANSACTIONS.by_default():
         if not await queries_are_in_transaction(asks_request=True):  # Most coroutines need no other thread.
             return call()
         if TRANSACTIONS.begin is None:
@@ -443,6 +454,7 @@ def _send_next(left: deque[Deferred]) -> _Request | None:
             task._settle(refusal(task.name, task.id, outcome, task.queue))
         request.settled.set()
 
+    batch.of_record = all(task._of_record for task in request.tasks)
     batch.send(node, answered)
     return request
 
