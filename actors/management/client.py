@@ -41,6 +41,7 @@ from coterie.proto.status_warnings import StatusWarning
 from coterie.proto.topic_command import NO_SETTINGS, StoredSettings, TopicCommand, decode_topics, encode_topics
 from coterie.transport.direct_stream import DirectStream
 from coterie.transport.grpc_client import CallResult, ChannelPool, ClientStream, Metadata
+from coterie.transport.sites import headers_for
 
 _MANAGEMENT: Final = "/cluster.v1.Management/"
 _REPLICATION: Final = "/cluster.v1.Replication/"
@@ -63,13 +64,17 @@ class NodeClient:
         forwarded: Whether to mark requests as forwarded, so that the other node does not forward them again. Only nodes set this.
         as_json: Whether to send the messages of `cluster.proto` and `client.proto` as JSON, which nodes of go-cluster also understand.
         token: The token to send with every call. Nodes need no token, since they have a certificate.
+        data_dir: The data directory that the other node must have, or "" for any.
     """
 
-    def __init__(self, pool: ChannelPool, node_id: str = "", forwarded: bool = True, as_json: bool = False, token: str = "") -> None:
+    def __init__(
+        self, pool: ChannelPool, node_id: str = "", forwarded: bool = True, as_json: bool = False, token: str = "", data_dir: str = ""
+    ) -> None:
         self._json = as_json
         self._pool = pool
         self._node_id = node_id
         self._metadata = (*([FORWARDED] if forwarded else []), *([("authorization", f"Bearer {token}")] if token else []))
+        self._metadata += tuple(headers_for(data_dir).items())
 
     # -- requests -------------------------------------------------------------------------------------------------------------
 

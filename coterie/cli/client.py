@@ -39,6 +39,7 @@ class Target(NamedTuple):
         tls_of_others: Replaces `tls` for other nodes.
         own_token: Replaces `token`. It returns the current token of one host, which changes at each start.
         serving: Holds the node that has served the last `get` or `post`, if any. With None, these don't look for a ready node.
+        data_dir: The data directory that the node must have, or "" for any.
     """
 
     addrs: tuple[Address, ...]
@@ -50,10 +51,11 @@ class Target(NamedTuple):
     tls_of_others: Tls | None = None
     serving: list[Address] | None = None
     own_token: Callable[[], str] | None = None
+    data_dir: str = ""
 
     def at(self, addr: str) -> Target:
         """Return the target for another node of the same cluster."""
-        return self._replace(addrs=(parse_address(addr),), tls=self.tls_of_others or self.tls, local=False)
+        return self._replace(addrs=(parse_address(addr),), tls=self.tls_of_others or self.tls, local=False, data_dir="")
 
     def require_http(self, what: str) -> Target:
         """Return this target, after checking that it uses HTTP.
@@ -222,7 +224,7 @@ def exchange(target: Target, addr: Address, method: str, path: str, body: Docume
 
     Raises CommandError, NoAnswer.
     """
-    headers = _authorization(target, addr)
+    headers = _headers(target, addr)
     if body is not None:
         headers["Content-Type"] = "application/json"
     with contextlib.closing(connect(target, addr)) as connection, _connection_errors(target, addr, sent=True):
@@ -271,7 +273,7 @@ def stream(target: Target, addr: Address, path: str, timeout: float, refused: Ca
     Raises:
         CommandError, NoAnswer.
     """
-    headers = _authorization(target, addr)
+    headers = _headers(target, addr)
     with contextlib.closing(connect(target, addr)) as connection:
         sock = connection.sock
         sock.settimeout(timeout)
@@ -286,9 +288,11 @@ def stream(target: Target, addr: Address, path: str, timeout: float, refused: Ca
         yield StreamedAnswer(format_address(addr), answer, sock)
 
 
-def _authorization(target: Target, addr: Address) -> dict[str, str]:
+def _headers(target: Target, addr: Address) -> dict[str, str]:
+    from coterie.transport.sites import headers_for
+
     token = target.token_for(addr)
-    return {"Authorization": f"Bearer {token}"} if token else {}
+    return headers_for(target.data_dir) | ({"Authorization": f"Bearer {token}"} if token else {})
 
 
 @contextlib.contextmanager

@@ -29,6 +29,9 @@ class CallSettings(Protocol):
     @property
     def timeout(self) -> float: ...
 
+    @property
+    def data_dir(self) -> str: ...
+
     def token_for(self, addr: Address, /) -> str: ...
 
 
@@ -36,7 +39,7 @@ class CallSettings(Protocol):
 def _client(target: CallSettings, addr: Address) -> Iterator[NodeClient]:
     pool = ChannelPool(tls=target.tls)
     try:
-        yield NodeClient(pool, forwarded=False, as_json=True, token=target.token_for(addr))
+        yield NodeClient(pool, forwarded=False, as_json=True, token=target.token_for(addr), data_dir=target.data_dir)
     except AccessDenied as error:
         raise CommandError(str(error), REFUSED) from None
     finally:

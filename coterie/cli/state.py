@@ -318,7 +318,6 @@ def _connect(choice: Choice, timeout: float) -> Any:
     from coterie.actors.config import Config
     from coterie.actors.messages import Status
     from coterie.sdk.link.reference import SharedRef
-    from coterie.service.supervisor import ClusterSupervisor
 
     if local := choice.local_node():
         try:
@@ -336,9 +335,8 @@ def _connect(choice: Choice, timeout: float) -> Any:
         )
     secret, secret_file = one_secret(choice.secret, choice.secret_file, choice.typed)
     more = {name: value for name, value in {**choice.tls, "token_file": choice.token_file}.items() if value}
-    return ClusterSupervisor.start(
-        Config(hosts=choice.hosts, secret=secret, secret_file=secret_file, worker=False, request_timeout=timeout, **more)
-    )
+    config = Config(hosts=choice.hosts, secret=secret, secret_file=secret_file, worker=False, request_timeout=timeout, **more)
+    return SharedRef(config, site=choice.site())
 
 
 def _run(command: Sequence[str], held: Any, ttl: float) -> int:

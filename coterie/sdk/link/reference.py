@@ -43,14 +43,15 @@ NAME: Final = "client"  # Threads and loggers use this name, unless the configur
 class SharedRef(pykka.ActorRef[Session]):
     """A `Link` to a node in another process. See `LocalRoute` for `guest`.
 
-    With `client`, it uses the port for clients even if it has a `data_dir`.
+    With `client`, it uses the port for clients even if it has a `data_dir`. See `RemoteRoute` for `site`.
     The constructor raises the errors of the node's start, or of a client's `Dialler.find`.
     """
 
-    def __init__(self, config: Config, guest: bool = False, client: bool = False) -> None:
+    def __init__(self, config: Config, guest: bool = False, client: bool = False, site: str = "") -> None:
         self._route: Callable[[Session], Route] = partial(LocalRoute, guest=guest)
-        if client or config.is_client:
-            config, self._route = attrs.evolve(config, node_id=config.node_id or NAME), _remote_route
+        self._is_client = client or config.is_client
+        if self._is_client:
+            config, self._route = attrs.evolve(config, node_id=config.node_id or NAME), partial(_remote_route, site=site)
         self._config = with_absolute_paths(config)
         self.node = config.node_id
         self._lock = forks.ProcessLock()
@@ -73,6 +74,7 @@ class SharedRef(pykka.ActorRef[Session]):
         route, inherited = (parent.route.for_child, parent.handlers.positions()) if parent is not None else (self._route, None)
         if is_other_user(self._config):  # The user can change with a fork: a server's master may run as root, while its workers don't.
             route = self._route = _remote_route
+            self._is_client = True
         self._open(Session.start(self._config, route, forked=True, inherited=inherited))
 
     def _current(self) -> Session:
@@ -177,7 +179,7 @@ class SharedRef(pykka.ActorRef[Session]):
 
     def stop(self, *, block: bool = True, timeout: float | None = None) -> Any:
         """Stop using the node. If no other process uses a local one, it stops first."""
-        if self._route is _remote_route and not block:
+        if self._is_client and not block:
             return run_in_thread(f"{self.node}/stop", self.stop)
         self.release()
         if not self._forked:
@@ -256,10 +258,10 @@ def prompt_asker(link: Link) -> Callable[[Request[object]], LightFuture]:
     return inner.ask_promptly if isinstance(inner, SharedRef) else lambda message: link.ask(message, block=False)
 
 
-def _remote_route(session: Session) -> Route:
+def _remote_route(session: Session, site: str = "") -> Route:
     with IMPORTING:
         from coterie.sdk.link.remote import RemoteRoute
-    return RemoteRoute(session)
+    return RemoteRoute(session, site)
 
 
 _refs: Final[weakref.WeakSet[SharedRef]] = weakref.WeakSet()

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from coterie import Cluster, cli
+from coterie.cli import choice
 from coterie.cli.invocation import without_secret
 from coterie.transport.secret import new_secret, parse_secrets
 from tests.support.authority import Authority, Files
@@ -178,3 +179,26 @@ def test_both_names_are_installed():
 def test_the_help_groups_all_commands_by_purpose(run):
     titles = [line for line in run("--help")[1].splitlines() if line.endswith(":") and not line.startswith(" ")]
     assert titles == ["Options:", "Look:", "Use:", "Operate:", "Repair:"]
+
+
+@pytest.mark.parametrize(
+    "words", ["backup --force file", "map put m owner 1", "status --mgmt-proto grpc", "events --count 1", "lock l -- touch file"]
+)
+def test_the_node_of_another_site_refuses_a_command(replica, run, monkeypatch, tmp_path, words):
+    monkeypatch.chdir(tmp_path)
+    for name, value in (("HOSTS", replica[2].split(",")[1]), ("SECRET", SECRET), ("DATA", tmp_path / "blog"), ("TIMEOUT", 60)):
+        monkeypatch.setenv(f"COTERIE_{name}", str(value))
+    code, _, error = run(*words.split())
+    assert code != 0 and "this node has another data_dir" in error
+    assert list(tmp_path.iterdir()) == []
+    assert run("members", "--hosts", replica[2])[0] == 0
+
+
+def test_the_default_address_serves_only_the_directory_of_the_variable(run, monkeypatch, tmp_path):
+    with Cluster(**ALONE, data_dir=tmp_path / "the shöp", isolation="thread") as shop:
+        monkeypatch.setattr(choice, "DEFAULT_ADDRESS", shop.ref.addresses()["http"])
+        monkeypatch.setenv("COTERIE_DATA", str(tmp_path / "blog"))
+        code, _, error = run("members", "--timeout", "60")
+        assert code == 1 and "this node has another data_dir" in error
+        (tmp_path / "blog").symlink_to("the shöp")
+        assert run("members", "--timeout", "60")[0] == 0
