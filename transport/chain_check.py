@@ -98,7 +98,7 @@ def _file(settings: TlsSettings, certificate: x509.Certificate, trusted: list[x5
 
 
 def _refusal(settings: TlsSettings, error: ssl.SSLError, ours: list[x509.Certificate], trusted: list[x509.Certificate]) -> str:
-    """Return OpenSSL's reason. Python doesn't tell its certificate, so add the suspects."""
+    """Return OpenSSL's reason, and the CAs that may have caused it."""
     reason = getattr(error, "verify_message", None) or error.reason
     names = {each.issuer for each in ours + trusted if each.issuer != each.subject}
     suspects = [

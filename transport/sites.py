@@ -1,4 +1,4 @@
-"""Tells apart the nodes of several sites that use the same ports of one host in turn.
+"""Tells apart several sites that use the same ports of one host in turn.
 
 A client or a command names the data directory of its site, and any other node refuses it. This prevents mistakes, and not attacks.
 """
@@ -21,7 +21,7 @@ def names_of(data_dir: str) -> tuple[str, ...]:
 
 
 def headers_for(directory: str) -> dict[str, str]:
-    """Return the headers of a request for the node of a directory, or for any node if ""."""
+    """Return the headers that ask for the node of a directory, or for any if ""."""
     return {HEADER: urllib.parse.quote(os.fsencode(directory))} if directory else {}
 
 
