@@ -173,7 +173,7 @@ def is_exiting() -> bool:
 
 
 def guard(*tasks: asyncio.Task[None]) -> None:
-    """Keep signals from raising an exit in these tasks, and in those that they create.
+    """Keep signals from raising an exit in these tasks and their subtasks.
 
     Call it in their event loop, also without tasks whenever a call begins in one of them.
     """
