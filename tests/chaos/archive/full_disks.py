@@ -29,6 +29,7 @@ from tests.chaos.tasks import Tell
 from tests.support.waiting import eventually
 
 KEEP: Final = 35  # This is `archive_keep` in seconds. A base is due after a seventh of it.
+BALLAST: Final = 800_000  # A record of so many bytes makes each base much larger than all that the writers add.
 LEFT: Final = 22 << 20  # A full data disk has this many free bytes. That is below its reserve, but accepted work still runs.
 
 
@@ -73,12 +74,13 @@ class Days:
 
     def fill_archive(self) -> None:
         cluster, disk = self._shop.cluster, self._directory / "archive"
-        eventually(lambda: len(self.lineage.bases()) >= 6, "several bases", PATIENCE)
+        cluster.publish("ballast", random.randbytes(BALLAST))
+        began = time.time()
+        eventually(lambda: sum(base.time > 1000 * began for base in self.lineage.bases()) >= 5, "several bases", PATIENCE)
         fill(disk)
         self._tell("filled the archive's disk")
-        # The state outgrows all but the sum of the old bases, and the log drops entries that the archive lacks.
-        ballast = sum(path.stat().st_size for path in disk.glob("shop/*/parts/*/*")) // 4
-        cluster.publish("ballast", random.randbytes(ballast))
+        # The next base needs the room of several old ones, and the log drops entries that the archive lacks.
+        cluster.publish("ballast", random.randbytes(BALLAST // 2))
         last = cluster.status().commit_index + 2 * LOG_LENGTH
         while cluster.status().commit_index < last:
             for number in range(50):
