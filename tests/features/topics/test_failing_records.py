@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from coterie import Cluster, HandlerActor, HandlerFailed, InvalidRequest, NotDelivered, RejectRecord
+from coterie import Cluster, HandlerActor, HandlerFailed, Indeterminate, InvalidRequest, NoQuorum, NotDelivered, Overloaded, RejectRecord
 from coterie.cli.cluster import topics
 from coterie.testing import FREE_PORT, LocalCluster
 from tests.support.hostile.attacked_cluster import call
@@ -153,8 +153,13 @@ def test_publishers_continue_behind_a_stuck_record(cluster, each):
     cluster.on(name, each=each, name=name)(books.book)
     for number in range(4 * WINDOW):
         cluster.publish(name, number)
-    with pytest.raises(NotDelivered):
-        cluster.publish(name, -1, acks="all", timeout=2)
+
+    def is_committed_but_not_delivered():
+        with pytest.raises((NotDelivered, Indeterminate, NoQuorum, Overloaded)) as raised:
+            cluster.publish(name, -1, acks="all", message_id="last", timeout=2)
+        return raised.type is NotDelivered  # On a busy host, the timeout may end before the commit.
+
+    eventually(is_committed_but_not_delivered)
     assert books.booked == []
     books.broken.clear()
     assert post(cluster["n1"], "/retry-records", topic=name)["accepted"]
