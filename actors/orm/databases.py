@@ -24,7 +24,7 @@ from coterie.actors.host_process.contexts import restore
 from coterie.actors.orm.open_cursors import OpenCursors
 from coterie.actors.orm.query_threads import CallExecutor, QueryThreads, Upkeep
 from coterie.actors.orm.query_watch import has_uncommitted_work, in_transaction
-from coterie.actors.orm.thread_connections import any_in_atomic_block, has_own_block, outside_loop
+from coterie.actors.orm.thread_connections import has_own_block, may_be_in_atomic_block, outside_loop
 from coterie.actors.runtime.arguments import warn_once
 from coterie.actors.runtime.long_waits import BLOCKED_THREAD
 from coterie.transport.logs import Log
@@ -210,7 +210,7 @@ async def queries_are_in_transaction(asks_request: bool = False) -> bool:
             return False
         threads = getattr(executor, "_threads", None)
     others = None if threads is None else {thread.ident for thread in tuple(threads)} - {threading.get_ident()}
-    return others != set() and any_in_atomic_block(others) and await _ask_query_thread(sync, LONGEST_WAIT if asks_request else None)
+    return others != set() and may_be_in_atomic_block(others) and await _ask_query_thread(sync, LONGEST_WAIT if asks_request else None)
 
 
 async def _ask_query_thread(sync: Any, timeout: float | None) -> bool:

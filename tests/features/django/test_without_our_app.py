@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 PROJECT = """
-import asyncio, contextlib, django, pytest, threading
+import asyncio, contextlib, django, gc, pytest, threading
 from asgiref.sync import ThreadSensitiveContext, async_to_sync, sync_to_async
 from django.conf import settings
 from django.db import transaction
@@ -147,11 +147,28 @@ with cluster:
     assert [task.result(30) for task in asyncio.run(request())] == [None] * 2
 """
 
+# A server that preloads the project may freeze its objects, which hides the connection from the garbage collector.
+FROZEN_CONNECTION = """
+transaction.get_connection()
+gc.freeze()
+
+async def helper():
+    return await charge.aenqueue(1)
+
+with cluster:
+    with contextlib.suppress(LookupError), transaction.atomic():
+        dropped = async_to_sync(helper)()
+        raise LookupError
+    with pytest.raises(UnknownTask, match="rolled back"):
+        dropped.status()
+"""
+
 PROGRAMS = {
     "a rollback drops tasks": ROLLBACKS,
     "a busy thread stops no coroutine": BUSY_THREADS,
     "a blocked transaction holds tasks": BLOCKED_TRANSACTIONS,
     "only the caller's transaction holds a task": PARALLEL_FUNCTIONS,
+    "a frozen connection holds tasks": FROZEN_CONNECTION,
 }
 
 
