@@ -208,7 +208,9 @@ async def queries_are_in_transaction(asks_request: bool = False) -> bool:
             return executor.in_transaction
         if executor is None or not asks_request:  # Any other thread may be busy, and the caller must not wait for it.
             return False
-        threads = getattr(executor, "_threads", None)
+        # An executor lists a new thread only after its start, and holds this lock until then.
+        with getattr(executor, "_shutdown_lock", contextlib.nullcontext()):
+            threads = getattr(executor, "_threads", None)
     others = None if threads is None else {thread.ident for thread in tuple(threads)} - {threading.get_ident()}
     return others != set() and may_be_in_atomic_block(others) and await _ask_query_thread(sync, LONGEST_WAIT if asks_request else None)
 

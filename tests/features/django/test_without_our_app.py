@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 PROJECT = """
-import asyncio, contextlib, django, gc, pytest, threading
+import asyncio, contextlib, django, gc, pytest, threading, time
+from unittest import mock
 from asgiref.sync import ThreadSensitiveContext, async_to_sync, sync_to_async
 from django.conf import settings
 from django.db import transaction
@@ -163,12 +164,36 @@ with cluster:
         dropped.status()
 """
 
+# The thread of a request may run its view before the executor has noted that thread.
+NEW_THREADS = """
+background = asyncio.new_event_loop()
+threading.Thread(target=background.run_forever, daemon=True).start()
+databases.LONGEST_WAIT = 0.01
+start = threading.Thread.start
+
+def start_slowly(thread):
+    start(thread)
+    time.sleep(0.5)
+
+def view():
+    with transaction.atomic(), pytest.raises(InvalidRequest, match="async_to_sync"):
+        asyncio.run_coroutine_threadsafe(databases.queries_are_in_transaction(asks_request=True), background).result(60)
+
+async def request():
+    async with ThreadSensitiveContext():
+        with mock.patch.object(threading.Thread, "start", start_slowly):
+            await sync_to_async(view)()
+
+asyncio.run(request())
+"""
+
 PROGRAMS = {
     "a rollback drops tasks": ROLLBACKS,
     "a busy thread stops no coroutine": BUSY_THREADS,
     "a blocked transaction holds tasks": BLOCKED_TRANSACTIONS,
     "only the caller's transaction holds a task": PARALLEL_FUNCTIONS,
     "a frozen connection holds tasks": FROZEN_CONNECTION,
+    "the transaction of a new thread counts": NEW_THREADS,
 }
 
 
