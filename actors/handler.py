@@ -38,7 +38,7 @@ from coterie.actors.handler_messages import (
 from coterie.actors.host_process.annotations import written_signature
 from coterie.actors.messages import DeadLetter, Each, StartAt
 from coterie.actors.orm.databases import FreshConnections
-from coterie.actors.pending_publishes import Outcome, TellCollector
+from coterie.actors.pending_publishes import Outcome, Refusal, TellCollector
 from coterie.actors.runtime import Actor
 from coterie.actors.runtime.registry import InternalEntry
 from coterie.actors.sender import Attempt
@@ -95,10 +95,16 @@ class _Place:
     """The record at which a handler is."""
 
     handler: str = ""
+    node: str = ""
     topic: str = ""
     first_seq: int = 0  # The batch begins with this record.
     done: int = 0  # The handler has finished this many records of the batch.
     requeued: tuple[str, int, str] = ("", 0, "")  # The latest requeued record has this topic and seq, and had this seq at first.
+
+    def begin(self, handler: str, batch: Deliver) -> None:
+        self.handler, self.node, self.topic = handler, batch.node, batch.topic
+        self.first_seq = batch.first_seq
+        self.done = 0
 
     def describe(self) -> str:
         seq = self.first_seq + self.done
@@ -162,12 +168,15 @@ class HandlerActor(Actor[Any]):
         # This maps a node's id to that node's last command that the handler has applied since it started.
         self.__applied: dict[str, int] = {}
         self.__finishes = False
-        self.__told = TellCollector()
-        self.__place = _Place()
+        self.__place = place = _Place()
+        self.__told = TellCollector(lambda: place.done)
         # One attempt covers a whole batch, since a record that fails ends its batch.
         self.__attempt = Attempt(self.__place.describe)
         # This maps (node, topic) to the (first seq, result) of a batch that has run, but whose tells were not confirmed in time.
         self.__withheld: dict[tuple[str, str], tuple[int, Delivered]] = {}
+        # This maps (node, topic) to the seq after a batch with a refused tell. The records before that seq run one at a time,
+        # so that the retries of the failing record don't repeat the later ones.
+        self.__singly_until: dict[tuple[str, str], int] = {}
         self.__dispatched = False  # This is true once the current message has reached our `on_receive`.
         self.__result: object = None  # Our `on_receive` has returned this value for the node's current call.
         self.__returned_at_once = 0  # A stopping handler returns this many more batches without another pause.
@@ -352,6 +361,7 @@ class HandlerActor(Actor[Any]):
                 # A node that has restarted may offer fewer records.
                 self.__withheld[place] = first + offered, Delivered(result.count - offered, result.error)
                 return Delivered(offered)
+        self.__place.begin(self.handler_name, message)
         with self.__told, self.__attempt:
             self.__withheld[place] = message.first_seq, self.__handle_batches(message)
         return self.__withheld.pop(place)[1] if self.__confirm() else Delivered(0)
@@ -361,7 +371,24 @@ class HandlerActor(Actor[Any]):
         if outcome is Outcome.LOST:
             self.__withheld.clear()
             time.sleep(FINISH_PAUSE)  # Without a pause, the records would come again at once.
+        if outcome is Outcome.SETTLED and (refusal := self.__told.take_refusal()) is not None:
+            self.__fail_record(refusal)
         return outcome is Outcome.SETTLED
+
+    def __fail_record(self, refusal: Refusal) -> None:
+        """End the latest batch at the record whose tell was refused."""
+        place = self.__place.node, self.__place.topic
+        first, result = self.__withheld[place]
+        if refusal.position < result.count:  # Otherwise the record has raised an error of its own.
+            self.__withheld[place] = first, Delivered(refusal.position, refusal.error)
+            self.__singly_until[place] = max(first + result.count, self.__singly_until.get(place, 0))
+
+    def __runs_singly(self, message: Deliver) -> bool:
+        place = message.node, message.topic
+        if message.first_seq < self.__singly_until.get(place, 0):
+            return True
+        self.__singly_until.pop(place, None)
+        return False
 
     def __handle_batches(self, message: Deliver) -> Delivered:
         plain = message.letters is None and not self.__wants_record and not TRACING.on
@@ -374,8 +401,9 @@ class HandlerActor(Actor[Any]):
                 waiting: Any = self.actor_inbox  # The inbox holds the records of other topics.
                 self.__returned_at_once = waiting.qsize()
             return Delivered(0)
-        place = self.__place
-        place.handler, place.topic, place.first_seq = self.handler_name, topic, message.first_seq
+        if self.__singly_until and self.__runs_singly(message):
+            until = 0.0
+        place, told = self.__place, self.__told
         try:
             for batch in message.batches():
                 before = done
@@ -390,7 +418,7 @@ class HandlerActor(Actor[Any]):
                     else:
                         self.__handle_record(batch, done - before, record)
                     done += 1
-                    if self.__finishes or time.monotonic() >= until:
+                    if self.__finishes or told.expects_refusal or time.monotonic() >= until:
                         return Delivered(done)
         except BaseException as error:  # noqa: BLE001
             # Application code may raise anything. The sender logs the error and retries.

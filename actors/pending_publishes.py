@@ -1,7 +1,8 @@
 """Keeps what a handler publishes with `tell` until a quorum has it.
 
 Run the handler's code inside `with told:`, or send an actor its message there, inside `with delegated_to(actor):`.
-Count its records as handled only when `told.wait` returns `Outcome.SETTLED`. `SupervisorRef.tell` does the rest, through `current`.
+Count its records as handled only when `told.wait` returns `Outcome.SETTLED`, and only those before `told.take_refusal()`.
+`SupervisorRef.tell` does the rest, through `current`.
 The node keeps such publishes in order through back-pressure and elections, so this module seldom has to repeat one.
 """
 
@@ -17,7 +18,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar, Token
 from functools import partial
-from typing import Any, Final, Literal, Protocol
+from typing import Any, Final, Literal, NamedTuple, Protocol
 
 import attrs
 import pykka
@@ -83,6 +84,13 @@ def may_use_reserve(error: BaseException) -> bool:
     return isinstance(error, DiskFull) and error.reason != RESERVE_SPENT
 
 
+class Refusal(NamedTuple):
+    """The error of a publish that can never succeed, and the record that told it."""
+
+    position: int
+    error: BaseException
+
+
 @attrs.define(eq=False)
 class _Pending:
     node: Node
@@ -90,15 +98,25 @@ class _Pending:
     report: Report
     records: int
     size: int
+    position: int
 
 
 class TellCollector:
     """The unconfirmed publishes of one handler.
 
     Any thread may enter it or wait for it, but only one at a time. It can be used again and again.
+
+    Args:
+        position: Returns the position of the running record in its batch.
+
+    Attributes:
+        expects_refusal: A publish of this `with` block is likely to be refused, so no further record should begin in it.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, position: Callable[[], int] = lambda: 0) -> None:
+        self.expects_refusal = False
+        self._position = position
+        self._refusal: Refusal | None = None  # This is the refusal of the earliest record.
         self._lock = threading.RLock()  # The lock is reentrant, because a report is logged under it, and a log handler may publish.
         self._token: Token[TellCollector | None] | None = None  # The token is set inside the `with` block.
         self._forks = forks.count
@@ -118,6 +136,7 @@ class TellCollector:
         return self._count > 0
 
     def __enter__(self) -> None:
+        self.expects_refusal = False
         self._token = current.set(self)
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
@@ -126,12 +145,13 @@ class TellCollector:
             restore(self._token, kind)
             self._token = None
 
-    def publish(self, node: Node, message: Publish | PublishMany, report: Report) -> bool:
+    def publish(self, node: Node, message: Publish | PublishMany, report: Report, *, is_doubtful: bool = False) -> bool:
         """Send an encoded publish, and keep it. Never waits for the node.
 
         Args:
             message: A copy that the caller no longer uses.
             report: Gets the message and its error if it can never succeed.
+            is_doubtful: The node is likely to refuse the message.
 
         Returns:
             False if the handler has no record now. Nothing is sent then.
@@ -149,9 +169,29 @@ class TellCollector:
             if message.acks in ("leader", "all"):  # "leader" could lose the record, and "all" would wait for this handler.
                 message.acks = "quorum"
             records = message.data if isinstance(message, PublishMany) else (message.data,)
-            self._unsent.append(_Pending(node, message, report, len(records), sum(map(len, records))))
+            self._unsent.append(_Pending(node, message, report, len(records), sum(map(len, records)), self._position()))
+            self.expects_refusal |= is_doubtful
             self._advance()
         return True
+
+    def refuse(self, error: BaseException) -> None:
+        """Fail the running record, if any, for a publish that can't be sent."""
+        forks.notice()
+        if self._forks != forks.count:
+            return
+        with self._lock:
+            if self._token is not None:
+                self._note_refusal(self._position(), error)
+
+    def take_refusal(self) -> Refusal | None:
+        """Return and forget the earliest refusal. Call this once all has settled."""
+        refusal, self._refusal = self._refusal, None
+        return refusal
+
+    def _note_refusal(self, position: int, error: BaseException) -> None:
+        self.expects_refusal = True
+        if self._refusal is None or position < self._refusal.position:
+            self._refusal = Refusal(position, error)
 
     def wait(self, timeout: float) -> Outcome:
         """Wait up to `timeout` seconds for all publishes, and repeat those that fail."""
@@ -185,6 +225,8 @@ class TellCollector:
                 self._in_doubt |= isinstance(error, Indeterminate)
                 self._may_use_reserve = may_use_reserve(error)
             elif error is not None:
+                if not isinstance(error, IdConflict):  # The node keeps a conflicting publish as a dead letter.
+                    self._note_refusal(pending.position, error)
                 pending.report(pending.message, error)
         if self._failed and not self._sent:
             self._unsent.extendleft(reversed(self._failed))
@@ -212,6 +254,7 @@ class TellCollector:
         self._sent.clear()
         self._failed.clear()
         self._unsent.clear()
+        self._refusal = None
         self._sent_records = self._sent_bytes = 0
 
 

@@ -12,10 +12,11 @@ from typing import Any
 
 import attrs
 
-from coterie.actors.errors import InvalidRequest
+from coterie.actors.errors import InvalidRequest, PayloadTooLarge
 from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.messages import Publish, PublishMany
 from coterie.actors.messages.fields import is_one_record
+from coterie.actors.replication.publish_checks import check_acks, check_records, check_topic, enriched
 from coterie.sdk.record_ids import with_digest
 from coterie.sdk.shared.number_checks import UNNUMBERED, Numbers
 from coterie.service.functions import Functions
@@ -70,6 +71,22 @@ def encode_many(message: PublishMany, functions: Functions) -> PublishMany:
             return attrs.evolve(message, data=list(map(encode, values)), class_names=names)
     data, names = zip(*[encode_value(value, message.topic, functions) for value in values], strict=True)
     return attrs.evolve(message, data=data, class_names=names)
+
+
+def is_doubtful(message: Publish | PublishMany, max_payload: int) -> bool:
+    """Return whether a node is likely to refuse an encoded publish for good.
+
+    Only the node can decide, since its `max_payload` may differ from that of this process.
+    """
+    try:
+        check_topic(message.topic)
+        check_acks(message.acks)
+        if isinstance(message, Publish):
+            return enriched(message, message.data)[1] > max_payload
+        check_records(message.topic, list(message.data), max_payload, max_payload)
+    except InvalidRequest, PayloadTooLarge:
+        return True
+    return False
 
 
 def numbers_of_record(topic: object, value: object) -> Numbers:

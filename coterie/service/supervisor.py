@@ -35,7 +35,7 @@ from coterie.sdk.actor_call import CURRENT_CALL, refuse_bypass
 from coterie.sdk.link import Link, R
 from coterie.sdk.link.start import open_link
 from coterie.service.functions import Functions
-from coterie.service.records import encode_many, encode_publish, numbers_of_record, numbers_of_records
+from coterie.service.records import encode_many, encode_publish, is_doubtful, numbers_of_record, numbers_of_records
 from coterie.service.registration import REGISTER_PATIENCE, is_actor_class
 from coterie.state import work_origin
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
@@ -111,6 +111,7 @@ class ClusterSupervisor(pykka.ThreadingActor):
             raise TypeError(USAGE)
         ref = actor.actor_ref
         ref._request_timeout = config.request_timeout
+        ref._max_payload = config.max_payload
         ref.functions.receivers.config = config
         ref.link = open_link(config)
         ref.node = ref.link.node
@@ -211,6 +212,7 @@ class SupervisorRef(Naming, pykka.ActorRef[S]):
     link: Link
     node: str
     _request_timeout: float
+    _max_payload: int
 
     def __init__(self, actor: S) -> None:
         super().__init__(actor)
@@ -280,6 +282,7 @@ class SupervisorRef(Naming, pykka.ActorRef[S]):
         """Send a message, and ignore its reply. The log and the status show a failure.
 
         If a handler publishes this way, its current record counts as handled only when a quorum has the publish.
+        If that publish can never succeed, the record fails with its error.
         A publish first waits up to 5 s for the registrations that the same thread has told.
 
         Raises:
@@ -340,9 +343,11 @@ class SupervisorRef(Naming, pykka.ActorRef[S]):
         try:
             message = self._prepare(message)
         except InvalidRequest as error:
+            collector.refuse(error)
             self._log_failure(message, error)
             return
-        if not (self.link.is_alive() and collector.publish(self.link, message, self._log_failure)):
+        doubtful = is_doubtful(message, self._max_payload)
+        if not (self.link.is_alive() and collector.publish(self.link, message, self._log_failure, is_doubtful=doubtful)):
             self.link.tell(message)
 
     def stop(self, *, block: bool = True, timeout: float | None = None) -> Any:

@@ -142,17 +142,52 @@ def test_tells_continue_on_the_next_node(directory: Path) -> None:
 
 
 @pytest.mark.parametrize("isolation", ["process", "thread"])
-def test_refusals_hold_no_record_and_show_in_the_status(directory: Path, isolation: str) -> None:
-    with single(directory, max_payload=1024, isolation=isolation) as cluster:
+def test_a_refusal_fails_its_record_and_shows_in_the_status(directory: Path, isolation: str) -> None:
+    refused = {
+        b"large": Publish("out", bytes(1025)),
+        b"many": PublishMany("out", [b"", bytes(1025)]),
+        b"value": Publish("out", object()),
+        b"topic": Publish("", b""),
+    }
+    records, calls = [b"first", b"large", b"many", b"between", b"value", b"topic", b"last"], list[bytes]()
+    with single(directory, max_payload=1024, isolation=isolation, repl_attempts=1) as cluster:
 
-        @cluster.on("in", each="node", name="relay on in")
+        @cluster.on("in", each="node", name="relay on in", strict=False)
         def relay(data: bytes) -> None:
-            for value in (bytes(1025), object(), bytes(1024)):
-                cluster.ref.tell(Publish("out", value))
+            calls.append(data)
+            cluster.ref.tell(refused.get(data, Publish("out", bytes(1024))))
 
-        cluster.publish("in", b"", acks="all", timeout=60)
-        assert cluster.publish("out", b"").seq == 2
+        cluster.publish_many("in", records, acks="all", timeout=60)
+        assert calls == records
+        assert cluster.publish("out", b"").seq == 4
+        eventually(lambda: len(cluster.dead_letters().letters) == 4)
+        assert {letter.data: letter.reason.partition(":")[0] for letter in cluster.dead_letters().letters} == {
+            b"large": "PayloadTooLarge",
+            b"many": "PayloadTooLarge",
+            b"value": "InvalidRequest",
+            b"topic": "InvalidRequest",
+        }
         cluster.ref.tell(Publish("", b""))
         cluster.ref.tell(Apply(""))
-        warning = "4 of the messages sent with tell on n1 failed (InvalidRequest, PayloadTooLarge)"
+        warning = "6 of the messages sent with tell on n1 failed (InvalidRequest, PayloadTooLarge)"
         eventually(lambda: any(text.startswith(warning) for text in cluster.status().warnings))
+
+
+def test_a_record_keeps_its_place_until_its_publish_succeeds(directory: Path) -> None:
+    with single(directory, max_payload=1024, repl_retry=0.01) as cluster:
+        for kind in ("function", "async", "turn", "actor", "handler"):
+            calls = list[bytes]()
+
+            def relay(data: bytes, calls: list[bytes] = calls) -> None:
+                calls.append(data)
+                cluster.ref.tell(Publish("out", bytes(1025 if data == b"b" and calls.count(data) < 3 else 1)))
+
+            actor = attach(cluster, kind, relay)
+            try:
+                cluster.publish_many(kind, [b"a", b"b", b"c"], acks="all", timeout=60)
+            finally:
+                if actor is not None:
+                    actor.stop()
+            assert calls == [b"a", b"b", b"b", b"b", b"c"], kind
+        assert cluster.publish("out", b"").seq == 16
+        assert not cluster.dead_letters().letters

@@ -1,0 +1,114 @@
+"""A publish that a handler tells, and that can never succeed, fails the record that told it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Literal
+
+import pytest
+
+from coterie.actors import pending_publishes
+from coterie.actors.errors import AccessDenied, IdConflict, InvalidRequest, PayloadTooLarge, RejectRecord, VersionMismatch
+from coterie.actors.handler import HandlerActor
+from coterie.actors.handler_messages import Deliver, Delivered
+from coterie.actors.messages import Publish, Request
+from coterie.actors.runtime import LightFuture, Ref
+
+
+class Relay(HandlerActor):
+    """Tells each record to a node whose answers the test gives."""
+
+    def __init__(self, node: Node) -> None:
+        super().__init__()
+        self.target = node
+
+    def handle_sync(self, topic: str, data: bytes) -> None:
+        told = pending_publishes.current.get()
+        assert told is not None
+        told.publish(self.target, Publish("out", data), lambda message, error: None)
+        if data == b"rejected":
+            raise RejectRecord("no good")
+
+
+class Node:
+    def __init__(self) -> None:
+        self.ended = LightFuture[BaseException | None]()
+        self.asked: list[tuple[bytes, LightFuture[object]]] = []
+        self.relay: Ref[object] = Relay.start(self)
+
+    def ask(self, message: Request[object], *, block: Literal[False]) -> LightFuture[object]:
+        assert isinstance(message, Publish)
+        self.asked.append((message.data, LightFuture()))
+        return self.asked[-1][1]
+
+    def restarts_until(self) -> float:
+        return 0.0
+
+    def is_alive(self) -> bool:
+        return True
+
+    def offer(self, first: int, *records: bytes, topic: str = "in") -> tuple[int, BaseException | None]:
+        delivered: Delivered = self.relay.ask(Deliver(topic, first, list(records), 7, 123.0), timeout=60)
+        return delivered.count, delivered.error
+
+    def answer(self, **errors: Exception) -> list[bytes]:
+        """Answer the open publishes, and return their data."""
+        asked, self.asked = self.asked, []
+        for data, answer in asked:
+            if error := errors.get(data.decode()):
+                answer.fail(error)
+            else:
+                answer.set(None)
+        return [data for data, _ in asked]
+
+
+@pytest.fixture
+def node(monkeypatch: pytest.MonkeyPatch) -> Iterator[Node]:
+    monkeypatch.setattr("coterie.actors.handler.MAX_BATCH_TIME", 600.0)
+    monkeypatch.setattr("coterie.actors.handler.TOLD_PATIENCE", 0.0)
+    node = Node()
+    yield node
+    node.relay.stop()
+
+
+@pytest.mark.parametrize("error", [PayloadTooLarge("no"), InvalidRequest("no"), AccessDenied("no"), VersionMismatch("no")], ids=repr)
+def test_the_first_record_with_a_refusal_fails(node: Node, error: Exception) -> None:
+    assert node.offer(1, b"a", b"b", b"c") == (0, None)
+    node.answer(b=error, c=InvalidRequest("later"))
+    assert node.offer(1, b"a", b"b", b"c") == (1, error)
+
+
+def test_a_refusal_fails_no_record_of_another_topic(node: Node) -> None:
+    error = AccessDenied("no")
+    node.offer(1, b"a")
+    node.answer(a=error)
+    assert node.offer(1, b"x", topic="other") == (0, None)
+    node.answer()
+    assert node.offer(1, b"x", topic="other") == (1, None)
+    assert node.offer(1, b"a") == (0, error)
+
+
+def test_retries_do_not_repeat_the_later_records(node: Node) -> None:
+    error = AccessDenied("no")
+    for expected in ([b"a", b"b"], [b"a"], [b"a"]):
+        node.offer(1, b"a", b"b")
+        assert node.answer(a=error) == expected
+        assert node.offer(1, b"a", b"b") == (0, error)
+    node.offer(2, b"b", b"c", b"d")
+    assert node.answer() == [b"b"]
+    assert node.offer(2, b"b", b"c", b"d") == (1, None)
+    node.offer(3, b"c", b"d")
+    assert node.answer() == [b"c", b"d"]
+
+
+def test_a_record_keeps_the_error_that_it_has_raised(node: Node) -> None:
+    node.offer(1, b"a", b"rejected")
+    node.answer(rejected=AccessDenied("no"))
+    count, error = node.offer(1, b"a", b"rejected")
+    assert (count, type(error)) == (1, RejectRecord)
+
+
+def test_a_conflict_fails_no_record_since_the_publish_becomes_a_letter(node: Node) -> None:
+    node.offer(1, b"a", b"b")
+    node.answer(a=IdConflict("no"))
+    assert node.offer(1, b"a", b"b") == (2, None)
