@@ -33,113 +33,13 @@ from coterie.transport.http_server import HttpServer
 from coterie.transport.tls import Tls
 from coterie.transport.tokens import TokenFile, line_of, new_token
 from tests.support.authority import CLIENT, Authority, Files
+from tests.support.endpoints import ADMIN, GRPC, HTTP, NODE, OPERATE, PROBE, READ
 from tests.support.management_world import FakeCluster, node_app
 from tests.support.processes import commands
 from tests.support.waiting import eventually
 
 TIMEOUT = 20.0
 ANYWHERE = {"raft_addr": "127.0.0.1:0", "mem_bind": "127.0.0.1:0", "mgmt_addr": "127.0.0.1:0"}
-PROBE, READ, OPERATE, ADMIN, NODE = range(5)
-
-# A new endpoint needs a line here and a role where it is defined. Without a role, the node does not start.
-HTTP = {
-    "GET /": PROBE,
-    "GET /healthz": PROBE,
-    "GET /livez": PROBE,
-    "GET /readyz": PROBE,
-    "GET /status": READ,
-    "GET /metrics": READ,
-    "GET /events": READ,
-    "GET /raft": READ,
-    "POST /read": READ,
-    "GET /maps": READ,
-    "GET /map": READ,
-    "GET /map-changes": READ,
-    "GET /locks": READ,
-    "GET /tasks": READ,
-    "GET /task": READ,
-    **{f"POST /{action}-tasks": OPERATE for action in ("retry", "cancel", "delete", "pause", "resume")},
-    **{f"POST /{action}-job": OPERATE for action in ("run", "pause", "resume", "cancel", "remove")},
-    "GET /actor-state": OPERATE,
-    "GET /actor-keys": OPERATE,
-    "GET /actor-rows": OPERATE,
-    "GET /actor-calls": OPERATE,
-    "GET /actor-waits": OPERATE,
-    "POST /signal-message": OPERATE,
-    "GET /actor-methods": READ,
-    "GET /actor-paths": OPERATE,
-    "GET /actor-patches": OPERATE,
-    "POST /accept-path": OPERATE,
-    "GET /actor-history": OPERATE,
-    "POST /erase-rows": OPERATE,
-    "POST /trim-rows": OPERATE,
-    "GET /actor-key": OPERATE,
-    "GET /actor-letters": OPERATE,
-    **{f"POST /{action}-actor": OPERATE for action in ("retry", "pause", "resume")},
-    **{
-        f"POST /{route}": OPERATE
-        for route in ("requeue-letters", "skip-message", "skip-named-message", "cancel-message", "import-keys", "erase-key")
-    },
-    "POST /replace-key": OPERATE,
-    "POST /delete-key": OPERATE,
-    "POST /dismiss-letters": OPERATE,
-    "POST /replace-actor": OPERATE,
-    "POST /delete-actor": OPERATE,
-    "POST /map-put": OPERATE,
-    "POST /map-delete": OPERATE,
-    "POST /cache-delete": OPERATE,
-    "POST /cache-clear": OPERATE,
-    "POST /break-lock": OPERATE,
-    "GET /dead-letters": OPERATE,
-    "GET /records": OPERATE,
-    "POST /appwrite": OPERATE,
-    "POST /appsync": OPERATE,
-    "POST /publish": OPERATE,
-    "POST /apply": OPERATE,
-    "POST /requeue": OPERATE,
-    "POST /retry-records": OPERATE,
-    "POST /skip-record": OPERATE,
-    "POST /forget-position": OPERATE,
-    "GET /backup": ADMIN,
-    "POST /join": ADMIN,
-    "POST /leave": ADMIN,
-    "POST /transfer": ADMIN,
-    "POST /delete-topics": ADMIN,
-    "POST /set-retention": ADMIN,
-}
-GRPC = {
-    "grpc.health.v1.Health/Check": PROBE,
-    "grpc.health.v1.Health/Watch": PROBE,
-    "grpc.reflection.v1.ServerReflection/ServerReflectionInfo": READ,
-    "grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": READ,
-    "cluster.v1.Management/GetStatus": READ,
-    "coterie.v1.Client/Read": READ,
-    "cluster.v1.Management/AppWrite": OPERATE,
-    "cluster.v1.Management/AppSync": OPERATE,
-    "cluster.v1.Replication/Subscribe": OPERATE,
-    "cluster.v1.Replication/Ack": OPERATE,
-    "coterie.v1.Client/Publish": OPERATE,
-    "coterie.v1.Client/Apply": OPERATE,
-    "cluster.v1.Management/Join": ADMIN,
-    "cluster.v1.Management/Leave": ADMIN,
-    "coterie.v1.Node/Transfer": ADMIN,
-    "coterie.v1.Node/ChangeTopics": ADMIN,
-    "coterie.v1.Node/Read": NODE,
-    "coterie.v1.Node/ReadIndex": NODE,
-    "coterie.v1.Node/Forward": NODE,
-    "coterie.v1.Node/Acks": NODE,
-    "coterie.v1.Node/Follow": NODE,
-    "coterie.v1.Node/HandlerState": NODE,
-    "coterie.v1.Node/State": NODE,
-    "coterie.v1.Node/KeepPositions": NODE,
-    "coterie.v1.Node/Positions": NODE,
-    "coterie.v1.Node/Shortfall": NODE,
-    "coterie.v1.Node/Compare": NODE,
-    "coterie.v1.Node/ReportWarnings": NODE,
-    "coterie.v1.Node/CallBack": NODE,
-    "coterie.v1.Node/Clock": NODE,
-    "coterie.v1.Node/Outcomes": NODE,
-}
 # caller: (certificate, token, highest role over HTTP, over gRPC) on a node with an auth_file. Nodes call each other over gRPC only.
 CALLERS = {
     "no token": ("client", "", PROBE, PROBE),

@@ -22,7 +22,7 @@ from coterie.proto.gossip_messages import Ping
 from coterie.proto.gossip_stream import ENCRYPT
 from coterie.transport.addresses import parse_address
 from coterie.transport.tokens import line_of, new_token
-from tests.features.security.test_access import GRPC, HTTP
+from tests.support.endpoints import GRPC, HTTP
 from tests.support.hostile.attacks import WHOLE
 from tests.support.ports import free_entry, free_port
 from tests.support.processes.scripts import ROOT

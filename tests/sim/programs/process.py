@@ -43,7 +43,7 @@ class Process:
         self.clock = CallClock()
         self.mutex = contextlib.nullcontext()
         self.meter = SimpleNamespace(count=lambda *_: None)
-        coroutines = SimpleNamespace(is_closing=lambda: False, current_task=lambda: None)
+        coroutines = SimpleNamespace(is_closing=lambda: False, current_task=lambda: None, call_begins=lambda: None)
         self.engine = SimpleNamespace(link=self, loop=SimpleNamespace(coroutines=lambda: coroutines), has_format_15=True)
         self.node = NAME
         self.ended: LightFuture[None] = LightFuture()

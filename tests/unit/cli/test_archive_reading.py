@@ -8,7 +8,7 @@ import pytest
 from coterie.cli.archive import parse_moment
 from coterie.cli.output import CommandError
 from coterie.node.archive import stores
-from tests.unit.node.archive.test_bucket import EMPTY, URL, answering, error
+from tests.support.fake_bucket import EMPTY, URL, answering, error
 
 
 @pytest.mark.parametrize(

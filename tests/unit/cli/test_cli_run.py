@@ -52,7 +52,7 @@ def test_help_shows_the_defaults_of_the_config() -> None:
     assert {"raft_addr", "mem_bind", "mgmt_addr", "mgmt_proto", "discovery", "dns_port", "disc_refresh"} <= shown_defaults.keys()
     for flag, shown in shown_defaults.items():
         default = defaults[FIELDS.get(flag, flag)]
-        said_of = {"": ("the bound address", "the port after --mgmt-addr"), 0.0: ("never",)}
+        said_of = {"": ("the bound address", "the port after --mgmt-addr"), 0.0: ("never",), 7 * 86400.0: ("7d",)}
         meant = said_of.get(default, (str(default), f"{default:g}s" if default.__class__ is float else ""))
         assert shown in meant, (flag, default)
 

@@ -216,7 +216,8 @@ def test_files_are_read_however_they_were_saved(tmp_path, save):
     file.write_bytes(save(f"# Jürgen\n{line_of('read', 'secret')}\n"))
     assert TokenFile(str(file)).role_of("secret") is Role.READ
     file.write_bytes(save("secret\n"))
-    assert Choice(["--addr"], None, "", "", "", {}, str(file), "http://a:1/").target()[::4] == ((("a", 1),), "secret")
+    target = Choice(["--addr"], None, "", "", "", {}, str(file), "http://a:1/").target()
+    assert (target.addrs, target.token) == ((("a", 1),), "secret")
     file.write_bytes(save('[{"id": "n1", "address": "a:1"}]'))
     assert [server.id for server in parse_peers(file.read_bytes()).servers] == ["n1"]
 

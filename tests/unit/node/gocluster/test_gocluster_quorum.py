@@ -235,7 +235,10 @@ def test_publish_names_the_go_leader_when_take_over_is_off() -> None:
 @contextmanager
 def plugged_in() -> Iterator[GoCluster]:
     node: Any = SimpleNamespace(
-        config=SimpleNamespace(node_id="n1"), metrics=SimpleNamespace(channels=ChannelMetrics(CollectorRegistry())), tls=None
+        config=SimpleNamespace(node_id="n1"),
+        metrics=SimpleNamespace(channels=ChannelMetrics(CollectorRegistry())),
+        tls=None,
+        owner_only=False,
     )
     interop = GoCluster(node)
     try:
