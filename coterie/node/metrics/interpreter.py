@@ -53,13 +53,17 @@ class InterpreterWatch:
         self._waits, self._observe = InterpreterWaits(node), observe
         self.warning = self._waits.warning
         self._stopped = threading.Event()
-        self.stop = self._stopped.set
-        NodeThread(self._run, f"{node}/interpreter").start()
+        self._thread = NodeThread(self._run, f"{node}/interpreter")
+        self._thread.start()
+
+    def stop(self) -> None:
+        self._stopped.set()
+        self._thread.join()
 
     def _run(self) -> None:
         while not self._stopped.is_set():
             began, used = time.monotonic(), time.process_time()
-            time.sleep(PAUSE)
+            self._stopped.wait(PAUSE)
             passed = time.monotonic() - began
             wait = max(0.0, passed - PAUSE)
             self._waits.add(wait, (time.process_time() - used) / passed)
