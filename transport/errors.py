@@ -26,7 +26,7 @@ class DialError(OSError):
 
 
 class OtherUser(DialError):
-    """The server belongs to another user of this machine."""
+    """The server belongs to another user of this machine, or to another machine."""
 
 
 class StreamError(OSError):

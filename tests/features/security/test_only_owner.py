@@ -21,6 +21,7 @@ from coterie.transport.grpc_client import ChannelPool
 from coterie.transport.local_users import User
 from coterie.transport.raft_client import RaftPeer
 from coterie.transport.raft_snapshot import send_snapshot
+from coterie.transport.stream import dial
 from tests.support.hostile.attacks import WHOLE
 from tests.support.http import fetch
 from tests.support.processes.services import ALONE, ANY
@@ -75,8 +76,9 @@ def test_other_users_get_only_probes_and_metrics(node):
     http = node.ref.addresses()["http"]
     for path in ("/status", "/backup", "/records?topic=t", "/events", "/maps"):
         assert get_as_nobody(http, path) == 403, path
-    for path in ("/", "/healthz", "/livez", "/readyz", "/metrics"):
+    for path in ("/", "/healthz", "/livez", "/metrics"):
         assert get_as_nobody(http, path) == 200, path
+    eventually(lambda: get_as_nobody(http, "/readyz") == 200, within=60)  # A new node stores writes a moment before it is ready.
     assert fetch(f"http://{http}/status")[0] == 200
 
 
@@ -87,8 +89,9 @@ def test_other_users_cannot_connect_as_clients(node):
 
 
 @needs_root
-def test_insecure_network_admits_other_users():
-    with Cluster(**ALONE, insecure_network=True, request_timeout=60) as cluster:
+@pytest.mark.parametrize("settings", [{}, {"development": True}], ids=["by hand", "for development"])
+def test_insecure_network_admits_other_users(settings, tmp_path):
+    with Cluster(**ALONE | settings, data_dir=tmp_path, isolation="thread", insecure_network=True, request_timeout=60) as cluster:
         assert get_as_nobody(cluster.ref.addresses()["http"], "/status") == 200
 
 
@@ -158,3 +161,32 @@ def test_a_socket_has_a_user_only_while_it_is_open(find, host):
             assert local_users.user_at(caller, called) is User.TRUSTED
         assert list(find(caller, called)) == []
         assert local_users.user_at(caller, called) is User.UNKNOWN
+
+
+@pytest.fixture
+def second_address(monkeypatch):
+    """An address that is local, but counts as one of the network."""
+    if sys.platform != "linux":
+        pytest.skip("this needs Linux")
+    monkeypatch.setattr(local_users, "is_loopback", lambda host: host == "127.0.0.1")
+    return "127.0.0.2"
+
+
+@needs_root
+def test_another_user_gains_nothing_from_another_source_address(second_address):
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        with socket_of_nobody() as client:
+            client.bind((second_address, 0))
+            client.connect(server.getsockname())
+            ends = Address(*client.getsockname()), Address(*server.getsockname())
+            assert local_users.user_at(*ends) is User.OTHER
+        assert local_users.user_at(*ends) is User.UNKNOWN  # Its request may still wait in the server's socket.
+
+
+def test_a_server_on_another_machine_gets_nothing(second_address, monkeypatch):
+    monkeypatch.setattr(local_users, "_is_local", local_users.is_loopback)
+    with socket.create_server((second_address, 0)) as server:
+        address = Address(*server.getsockname())
+        assert "set insecure_network" in local_users.server_refusal(address)
+        with pytest.raises(OtherUser, match="set insecure_network"):
+            dial(address, 60, owner_only=True)
