@@ -45,7 +45,7 @@ def with_node_id(config: Config) -> Config:
         return attrs.evolve(config, node_id=_new_id())
     directory = Path(config.data_dir)
     with storage_errors(directory):
-        return attrs.evolve(config, node_id=_stored_id(directory) or _choose(directory))
+        return attrs.evolve(config, node_id=stored_id(directory) or _choose(directory))
 
 
 def _new_id() -> str:
@@ -57,7 +57,7 @@ def _new_id() -> str:
     return f"{host or 'node'}-{secrets.token_hex(4)}"
 
 
-def _stored_id(directory: Path) -> str:
+def stored_id(directory: Path) -> str:
     """Return the id in `node.json`, or "". The node reports a damaged file."""
     with contextlib.suppress(FileNotFoundError, ValueError, KeyError, TypeError):
         found = json.loads((directory / "node.json").read_bytes())["node_id"]
@@ -72,7 +72,7 @@ def _choose(directory: Path) -> str:
     present = names_in(directory)
     if ID_FILE not in present and present - HARMLESS:
         # No file is written, because the node refuses such a directory and promises that nothing was changed.
-        return _stored_id(directory) or _new_id()
+        return stored_id(directory) or _new_id()
     file = os.open(directory / ID_FILE, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
     try:
         fcntl.flock(file, fcntl.LOCK_EX)

@@ -12,6 +12,7 @@ import pytest
 from coterie import Cluster, cli
 from coterie.cli import choice
 from coterie.cli.invocation import without_secret
+from coterie.transport import sites
 from coterie.transport.secret import new_secret, parse_secrets
 from tests.support.authority import Authority, Files
 from tests.support.ports import free_address, free_entry
@@ -202,3 +203,21 @@ def test_the_default_address_serves_only_the_directory_of_the_variable(run, monk
         assert code == 1 and "this node has another data_dir" in error
         (tmp_path / "blog").symlink_to("the shöp")
         assert run("members", "--timeout", "60")[0] == 0
+
+
+def test_the_command_recognizes_another_site_that_ignores_its_directory(run, monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sites, "is_for_other_site", lambda header, names: False)  # A node of 0.11.0 doesn't know the header.
+    with Cluster(**ALONE | {"node_id": "blog"}, data_dir="blog", isolation="thread"):
+        pass
+    with Cluster(**ALONE | {"node_id": "shop"}, data_dir="shop", isolation="thread", request_timeout=60) as shop:
+        shop.map("m").put("owner", "shop")
+        monkeypatch.setattr(choice, "DEFAULT_ADDRESS", shop.ref.addresses()["http"])
+        monkeypatch.setenv("COTERIE_TIMEOUT", "60")
+        monkeypatch.setenv("COTERIE_DATA", "blog")
+        for words in ("backup --force file", "map put m owner 1"):
+            code, _, error = run(*words.split())
+            assert code != 0 and "this node has another data_dir" in error
+        assert not Path("file").exists()
+        monkeypatch.setenv("COTERIE_DATA", "shop")
+        assert json.loads(run("map", "get", "m", "owner")[1])["value"] == "shop"
