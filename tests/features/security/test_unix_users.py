@@ -111,7 +111,7 @@ def test_root_that_comes_first_creates_nothing(data):
     assert not data.exists()
     data.mkdir()
     os.chown(data, SERVICE, SERVICE)
-    with pytest.raises(Unreachable, match="Start that user's service, or run this as that user"):
+    with pytest.raises(Unreachable, match=r"If its disk is full.*Start that user's service, or run this as that user"):
         Cluster.from_env(request_timeout=0.1).start()
     with pytest.raises(Unreachable, match="Start that user's service, or run this as that user"):
         Cluster.from_env(secret=new_secret(), bootstrap_expect=1, request_timeout=0.1).start()
