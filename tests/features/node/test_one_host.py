@@ -15,7 +15,7 @@ from coterie.transport.addresses import parse_address
 from coterie.transport.secret import new_secret
 from coterie.transport.tokens import line_of, new_token
 from tests.support.http import fetch
-from tests.support.ports import free_entry
+from tests.support.ports import free_address, free_entry
 from tests.support.processes import commands
 from tests.support.processes.services import clusterctl
 from tests.support.waiting import eventually
@@ -45,6 +45,8 @@ def test_a_command_needs_the_data_directory(variables, tmp_path, monkeypatch, is
         cluster.map("flags").put("sale", 7)
         address = cluster.ref.addresses()["http"]
         assert commands.clusterctl("raft").returncode == commands.clusterctl("raft", "--addr", address).returncode == 0
+        elsewhere = commands.clusterctl("raft", "--addr", free_address())
+        assert elsewhere.returncode != 0 and "cannot be reached" in elsewhere.stderr
         monkeypatch.delenv("COTERIE_DATA")
         refused = commands.clusterctl("raft")
         assert refused.returncode != 0 and "--data or COTERIE_DATA" in refused.stderr

@@ -24,13 +24,15 @@ from coterie.proto.gossip_codec import decode_packet, encode_packet
 from coterie.proto.gossip_messages import Ack
 from coterie.proto.gossip_security import Security
 from coterie.proto.gossip_stream import StreamDecoder, encode_stream
-from coterie.transport.certificate_ids import node_ids
+from coterie.transport.certificate_ids import certified_role, node_ids
 from coterie.transport.errors import TlsError
 from coterie.transport.secret import authority_number, fingerprint, gossip_key, new_secret, parse_secrets
+from coterie.transport.secret_authority import issue
 from coterie.transport.secret_gossip import WARN_FOR, SecretSecurity
 from coterie.transport.secret_tls import SecretTls
 from coterie.transport.tls import Tls
 from coterie.transport.tls_settings import TlsSettings
+from coterie.transport.tokens import Role
 
 OLD, NEW, OTHER = "5f1d8c0b7a3e49d2b6c4e81f09a7d35c", "Zk3vQ9xT1mB7yLw0RcHs5g", "e07b94c1d5a8426f83b1c97e2d60fa45"
 BOTH = f"{OLD},{NEW}"
@@ -311,3 +313,9 @@ def test_a_secret_works_after_the_patches_of_eventlet():
         "SecretTls(secrets.token_urlsafe(32), '', '', False)"
     )
     subprocess.run([sys.executable, "-c", code], check=True)
+
+
+@pytest.mark.parametrize(("name", "role"), [("", None), ("read", Role.READ), ("node", Role.PROBE), ("auditor", Role.PROBE)])
+def test_a_certificate_with_an_unknown_role_gives_no_access(name: str, role: Role | None) -> None:
+    chain = issue([new_secret()], "", datetime.datetime.now(datetime.UTC), datetime.timedelta(days=1), name).chain
+    assert certified_role(ssl.PEM_cert_to_DER_cert(chain.decode())) is role
