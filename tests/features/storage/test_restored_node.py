@@ -3,6 +3,7 @@
 import contextlib
 import json
 import subprocess
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -103,6 +104,45 @@ def test_an_empty_node_consents_and_founds_no_cluster_meanwhile(backup, tmp_path
             assert price(copy) == 10
         finally:
             copy.stop()
+
+
+def test_a_slow_cluster_never_meets_the_node_that_asks_it(backup, tmp_path, patient, monkeypatch):
+    slow, other, may_answer = free_address(), free_address(), threading.Event()
+    members_at = restored._Hosts._members_at
+
+    def delayed(hosts, address):
+        if address == slow:
+            may_answer.wait(WAIT)
+        return members_at(hosts, address)
+
+    monkeypatch.setattr(restored, "FIRST_ANSWERS", 0.0)
+    monkeypatch.setattr(restored._Hosts, "_members_at", delayed)
+    copy = node(restore(backup, tmp_path / "copy"), seeds_csv=f"{slow},{other}")  # It has the id of the running node.
+    with (
+        node(tmp_path / "production", bootstrap=True, mem_bind=slow) as production,
+        node(tmp_path / "n2", "n2", mem_bind=other, bootstrap_expect=2) as empty,
+        ThreadPoolExecutor() as pool,
+    ):
+        production.map("prices").put("book", 12)
+        start = pool.submit(copy.start)
+        try:
+            eventually(lambda: any("n1 has a log" in warning for warning in empty.status(local=True).warnings), within=WAIT)
+        finally:
+            may_answer.set()
+        with pytest.raises(ConfigError, match="has another cluster"):
+            start.result()
+        status = production.status()
+        assert ([member.id for member in status.members], status.warnings) == (["n1"], ())
+    assert not (tmp_path / "copy" / "members.json").exists()  # With its own hosts, the copy would still find those members.
+
+
+def test_a_seed_outside_the_quorum_leads_to_its_cluster(backup, tmp_path, patient):
+    voter, outsider = free_address(), free_address()
+    copy = node(restore(backup, tmp_path / "copy", "n3"), "n3", seeds_csv=outsider)
+    with node(tmp_path / "n1", bootstrap=True, mem_bind=voter), node(tmp_path / "n2", "n2", mem_bind=outsider, seeds_csv=voter) as seed:
+        eventually(lambda: seed.status(local=True).leader_id == "n1", "the seed knows the leader", within=WAIT)
+        with pytest.raises(ConfigError, match=f"n1 at {voter} has another cluster"):
+            copy.start().stop()
 
 
 def test_nodes_that_have_served_and_nodes_of_peers_do_not_ask(backup, tmp_path, patient):
