@@ -29,15 +29,19 @@ def test_followers_are_unready_while_they_are_behind_and_the_leader_stays_ready(
     with LocalCluster(2, Slow, **calm) as cluster, ThreadPoolExecutor() as pool:
         leader, follower = cluster["n1"], cluster["n2"]
 
+        def is_behind() -> bool:
+            code, reason = readyz(follower)
+            return code == 503 and "too far behind to answer reads" in reason
+
         def warns() -> bool:
             return any("too far behind to answer reads" in warning for warning in leader.status().warnings)
 
         eventually(lambda: readyz(follower)[0] == 200, "the follower is ready", within=WAIT)
         try:
             pool.submit(leader.apply, "work", timeout=2 * WAIT)
-            eventually(lambda: "too far behind to answer reads" in readyz(follower)[1], "the follower says why", within=WAIT)
-            assert (readyz(follower)[0], readyz(leader)[0]) == (503, 200)
+            eventually(is_behind, "the follower is unready, and says why", within=WAIT)
             eventually(warns, "the status warns", within=WAIT)
+            eventually(lambda: is_behind() and readyz(leader)[0] == 200, "the leader is ready meanwhile", within=WAIT)
         finally:
             proceed.set()
         eventually(lambda: readyz(follower)[0] == 200 and not warns(), "the follower is ready again", within=WAIT)
