@@ -12,6 +12,8 @@ import pytest
 from coterie import Cluster, ClusterActor, ConfigError
 from coterie.actors.errors import BindFailed
 from coterie.node import restored
+from coterie.proto.gossip_messages import PushPull
+from coterie.transport.gossip import GossipTransport
 from tests.support.clients import SECRET, WAIT
 from tests.support.ports import free_address, free_entry
 from tests.support.processes.commands import clusterctl
@@ -39,6 +41,12 @@ def price(cluster: Cluster) -> int:
     return cluster.map("prices").get("book")
 
 
+def assert_undisturbed(cluster: Cluster) -> None:
+    status = cluster.status()
+    assert [member.id for member in status.members] == ["n1"]
+    assert [text for text in status.warnings if "Python interpreter" not in text] == []  # A busy test may hold the interpreter.
+
+
 @pytest.fixture(scope="module")
 def backup(tmp_path_factory) -> Path:
     home = tmp_path_factory.mktemp("backup")
@@ -63,8 +71,7 @@ def test_a_restored_node_refuses_beside_a_cluster_until_its_mark_is_deleted(back
         production.map("prices").put("book", 12)
         with pytest.raises(ConfigError, match=f"n1 at {gossip} has another cluster"):
             node(copy, seeds_csv=gossip).start()
-        status = production.status()
-        assert ([member.id for member in status.members], status.warnings) == (["n1"], ())
+        assert_undisturbed(production)
     with pytest.raises(ConfigError, match=f"has another cluster.*empty this directory.*delete {copy}/restored"):
         node(copy).start()
     (copy / "restored").unlink()
@@ -131,9 +138,19 @@ def test_a_slow_cluster_never_meets_the_node_that_asks_it(backup, tmp_path, pati
             may_answer.set()
         with pytest.raises(ConfigError, match="has another cluster"):
             start.result()
-        status = production.status()
-        assert ([member.id for member in status.members], status.warnings) == (["n1"], ())
+        assert_undisturbed(production)
     assert not (tmp_path / "copy" / "members.json").exists()  # With its own hosts, the copy would still find those members.
+
+
+def test_the_empty_answer_of_a_starting_host_is_no_consent(backup, tmp_path, patient, monkeypatch):
+    gossip, answers = free_address(), [PushPull(False, ())]
+    push_pull = GossipTransport.push_pull
+    monkeypatch.setattr(GossipTransport, "push_pull", lambda *arguments: answers.pop() if answers else push_pull(*arguments))
+    copy = node(restore(backup, tmp_path / "copy"), seeds_csv=gossip)
+    with node(tmp_path / "production", bootstrap=True, mem_bind=gossip) as production:
+        production.map("prices").put("book", 12)
+        with pytest.raises(ConfigError, match="has another cluster"):
+            copy.start().stop()
 
 
 def test_a_seed_outside_the_quorum_leads_to_its_cluster(backup, tmp_path, patient):
