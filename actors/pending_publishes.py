@@ -17,7 +17,6 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar, Token
-from functools import partial
 from typing import Any, Final, Literal, NamedTuple, Protocol
 
 import attrs
@@ -53,6 +52,8 @@ _PERMANENT: Final = (InvalidRequest, IdConflict, PayloadTooLarge, AccessDenied, 
 
 # This variable holds the collector of the running handler. Pass it on to any new context in which the handler's code continues.
 current: Final[ContextVar[TellCollector | None]] = ContextVar("coterie_told", default=None)
+# A context that may outlive its record holds that record's mark, so that its refusals fail no other record. See `running_record`.
+teller: Final[ContextVar[object]] = ContextVar("coterie_teller", default=None)
 
 
 class Node(Protocol):
@@ -98,7 +99,7 @@ class _Pending:
     report: Report
     records: int
     size: int
-    position: int
+    position: int | None  # This is None if other code than the running record has told the publish.
 
 
 class TellCollector:
@@ -116,6 +117,7 @@ class TellCollector:
     def __init__(self, position: Callable[[], int] = lambda: 0) -> None:
         self.expects_refusal = False
         self._position = position
+        self._blocks = 0  # This many `with` blocks have begun.
         self._refusal: Refusal | None = None  # This is the refusal of the earliest record.
         self._lock = threading.RLock()  # The lock is reentrant, because a report is logged under it, and a log handler may publish.
         self._token: Token[TellCollector | None] | None = None  # The token is set inside the `with` block.
@@ -137,6 +139,7 @@ class TellCollector:
 
     def __enter__(self) -> None:
         self.expects_refusal = False
+        self._blocks += 1
         self._token = current.set(self)
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
@@ -162,14 +165,16 @@ class TellCollector:
         with self._lock:
             if self._token is None:
                 return False
+            records = message.data if isinstance(message, PublishMany) else (message.data,)
+            if not records:  # The node would refuse the message, but nothing is lost, so the record must not fail.
+                return True
             self._count += 1
             self._prefix = self._prefix or os.urandom(12).hex()
             message.told = f"{self._prefix}{self._count:x}"
             message.timeout = TIMEOUT
             if message.acks in ("leader", "all"):  # "leader" could lose the record, and "all" would wait for this handler.
                 message.acks = "quorum"
-            records = message.data if isinstance(message, PublishMany) else (message.data,)
-            self._unsent.append(_Pending(node, message, report, len(records), sum(map(len, records)), self._position()))
+            self._unsent.append(_Pending(node, message, report, len(records), sum(map(len, records)), self._own_position()))
             self.expects_refusal |= is_doubtful
             self._advance()
         return True
@@ -181,14 +186,24 @@ class TellCollector:
             return
         with self._lock:
             if self._token is not None:
-                self._note_refusal(self._position(), error)
+                self._note_refusal(self._own_position(), error)
 
     def take_refusal(self) -> Refusal | None:
         """Return and forget the earliest refusal. Call this once all has settled."""
         refusal, self._refusal = self._refusal, None
         return refusal
 
-    def _note_refusal(self, position: int, error: BaseException) -> None:
+    def running_record(self) -> object:
+        """Return a mark that differs for each attempt at each record."""
+        return self._blocks, self._position()
+
+    def _own_position(self) -> int | None:
+        """Return the position of the running record, if the caller belongs to it."""
+        return self._position() if teller.get() in (None, self.running_record()) else None
+
+    def _note_refusal(self, position: int | None, error: BaseException) -> None:
+        if position is None:
+            return
         self.expects_refusal = True
         if self._refusal is None or position < self._refusal.position:
             self._refusal = Refusal(position, error)
@@ -258,34 +273,36 @@ class TellCollector:
         self._sent_records = self._sent_bytes = 0
 
 
-class _Delegate:
-    """The collector that an actor's thread will have at the end of its inbox."""
-
-    def __init__(self) -> None:
-        self.lock = threading.Lock()  # Several handlers may serve one actor.
-        self.told: TellCollector | None = None
-
-
-_delegates: Final[weakref.WeakKeyDictionary[pykka.ActorRef[Any], _Delegate]] = weakref.WeakKeyDictionary()
+# Several handlers may serve one actor, so each actor has a lock.
+_delegates: Final[weakref.WeakKeyDictionary[pykka.ActorRef[Any], threading.Lock]] = weakref.WeakKeyDictionary()
 
 
 @contextlib.contextmanager
 def delegated_to(actor: pykka.ActorRef[Any]) -> Iterator[None]:
     """Collect the tells of `actor` too, from the message that this block sends it.
 
-    Wait for its answer after this block, but inside `with told:`.
+    Only the tells of that message can fail the record. Wait for its answer after this block, but inside `with told:`.
     """
-    told = current.get()
-    delegate = _delegates.get(actor) or _delegates.setdefault(actor, _Delegate())
-    with delegate.lock:
-        if delegate.told is not told and actor.is_alive():
-            delegate.told = told
-            question = ProxyGetAttr(("actor_urn",))  # pykka answers this question without running the application's code.
-            answer = LightFuture[str]()
-            answer.on_done(partial(current.set, told))  # The callback runs in the actor's thread.
-            answer.on_done(partial(sender.current.set, sender.current.get()))
-            if isinstance(actor, Ref):
-                actor.ask_for(question, answer)
-            else:
-                actor.actor_inbox.put(Envelope(question, reply_to=answer))
+    with _delegates.get(actor) or _delegates.setdefault(actor, threading.Lock()):
+        _set_in(actor, (current, current.get()), (sender.current, sender.current.get()), (teller, teller.get()))
         yield
+        _set_in(actor, (teller, "no record"))
+
+
+def _set_in(actor: pykka.ActorRef[Any], *values: tuple[ContextVar[Any], object]) -> None:
+    """Set variables in an actor's thread, after the messages that its inbox has now."""
+    if not actor.is_alive():
+        return
+    question = ProxyGetAttr(("actor_urn",))  # pykka answers this question without running the application's code.
+    answer, caller = LightFuture[str](), threading.get_ident()
+
+    def assign() -> None:
+        if threading.get_ident() != caller:  # If the actor has just stopped, the caller's own thread gets the answer.
+            for variable, value in values:
+                variable.set(value)
+
+    answer.on_done(assign)
+    if isinstance(actor, Ref):
+        actor.ask_for(question, answer)
+    else:
+        actor.actor_inbox.put(Envelope(question, reply_to=answer))

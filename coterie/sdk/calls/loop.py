@@ -73,7 +73,9 @@ class EventLoop:
         context = contextvars.Context()
         if current := tracing.get_current():
             context.run(tracing.attach, current)
-        context.run(told.current.set, told.current.get())
+        if (collector := told.current.get()) is not None:
+            context.run(told.current.set, collector)
+            context.run(told.teller.set, collector.running_record())
         context.run(sender.current.set, sender.current.get())
         return context.run(self._call, function, args, began, kind)
 

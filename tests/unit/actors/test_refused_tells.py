@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
+import threading
 from collections.abc import Iterator
 from typing import Literal
 
+import pykka
 import pytest
 
 from coterie.actors import pending_publishes
 from coterie.actors.errors import AccessDenied, IdConflict, InvalidRequest, PayloadTooLarge, RejectRecord, VersionMismatch
 from coterie.actors.handler import HandlerActor
 from coterie.actors.handler_messages import Deliver, Delivered
-from coterie.actors.messages import Publish, Request
+from coterie.actors.messages import Publish, PublishMany, Request
 from coterie.actors.runtime import LightFuture, Ref
+from coterie.actors.runtime.futures import refused
+from coterie.sdk.calls.loop import EventLoop
 
 
 class Relay(HandlerActor):
@@ -112,3 +117,67 @@ def test_a_conflict_fails_no_record_since_the_publish_becomes_a_letter(node: Nod
     node.offer(1, b"a", b"b")
     node.answer(a=IdConflict("no"))
     assert node.offer(1, b"a", b"b") == (2, None)
+
+
+@pytest.mark.parametrize(("culprit", "fails"), [("record", True), ("ahead", False), ("behind", False)])
+def test_the_other_messages_of_an_actor_fail_no_record(culprit: str, fails: bool) -> None:
+    told, all_sent = pending_publishes.TellCollector(), threading.Event()
+
+    class Busy(pykka.ThreadingActor):
+        def on_receive(self, message: str) -> None:
+            if message != "first record":
+                assert all_sent.wait(60)
+            if message == culprit:
+                collector = pending_publishes.current.get()
+                assert collector is not None
+                collector.refuse(InvalidRequest("no"))
+
+    actor = Busy.start()
+    try:
+        with told, pending_publishes.delegated_to(actor):
+            actor.tell("first record")
+        with told:
+            answers = [actor.ask("ahead", block=False)]
+            with pending_publishes.delegated_to(actor):
+                answers.append(actor.ask("record", block=False))
+            answers.append(actor.ask("behind", block=False))
+            all_sent.set()
+            pykka.get_all(answers, timeout=60)
+    finally:
+        actor.stop()
+    assert (told.take_refusal() is not None) == fails
+
+
+@pytest.mark.parametrize(("starter", "fails"), [(0, False), (1, True)])
+def test_the_task_of_an_earlier_record_fails_no_record(starter: int, fails: bool) -> None:
+    loop, done, tasks, second_runs = EventLoop(), list[None](), list[asyncio.Task[None]](), asyncio.Event()
+    told = pending_publishes.TellCollector(done.__len__)
+
+    async def tell_later() -> None:
+        await second_runs.wait()
+        told.refuse(InvalidRequest("no"))
+
+    async def function() -> None:
+        if len(done) == starter:
+            tasks.append(asyncio.create_task(tell_later()))
+        if done:
+            second_runs.set()
+            await tasks[0]
+
+    try:
+        with told:
+            for _ in range(2):
+                loop.call(function)
+                done.append(None)
+    finally:
+        loop.end_thread()
+    assert (told.take_refusal() is not None) == fails
+
+
+def test_an_empty_batch_of_publishes_fails_no_record(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(node, "ask", lambda message, block: refused(InvalidRequest("give 1 or more records")))
+    told = pending_publishes.TellCollector()
+    with told:
+        assert told.publish(node, PublishMany("out", []), lambda message, error: None)
+    assert told.wait(60) is pending_publishes.Outcome.SETTLED
+    assert told.take_refusal() is None
