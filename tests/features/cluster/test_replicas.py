@@ -177,7 +177,8 @@ def test_a_host_that_grows_to_three_is_ready_but_degraded_until_the_others_join(
         return [each.code for each in replicas.running["a"].status().warning_records]
 
     def wait(seconds):
-        return clusterctl("status", "--addr", replicas.running["a"].ref.addresses()["http"], "--wait", seconds, timeout=LONG)
+        address = replicas.running["a"].ref.addresses()["http"]
+        return clusterctl("status", "--addr", address, "--data", str(replicas.directory / "a"), "--wait", seconds, timeout=LONG)
 
     replicas.secret = ""
     replicas.start("a", hosts=replicas.entries[:1])
