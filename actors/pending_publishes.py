@@ -111,10 +111,12 @@ class TellCollector:
         position: Returns the position of the running record in its batch.
 
     Attributes:
+        has_told: The handler has ever told a publish, even one that couldn't be sent.
         expects_refusal: A publish of this `with` block is likely to be refused, so no further record should begin in it.
     """
 
     def __init__(self, position: Callable[[], int] = lambda: 0) -> None:
+        self.has_told = False
         self.expects_refusal = False
         self._position = position
         self._blocks = 0  # This many `with` blocks have begun.
@@ -168,6 +170,7 @@ class TellCollector:
             records = message.data if isinstance(message, PublishMany) else (message.data,)
             if not records:  # The node would refuse the message, but nothing is lost, so the record must not fail.
                 return True
+            self.has_told = True
             self._count += 1
             self._prefix = self._prefix or os.urandom(12).hex()
             message.told = f"{self._prefix}{self._count:x}"
@@ -186,6 +189,7 @@ class TellCollector:
             return
         with self._lock:
             if self._token is not None:
+                self.has_told = True
                 self._note_refusal(self._own_position(), error)
 
     def take_refusal(self) -> Refusal | None:
@@ -273,20 +277,35 @@ class TellCollector:
         self._sent_records = self._sent_bytes = 0
 
 
-# Several handlers may serve one actor, so each actor has a lock.
-_delegates: Final[weakref.WeakKeyDictionary[pykka.ActorRef[Any], threading.Lock]] = weakref.WeakKeyDictionary()
+class _Delegate:
+    """The collector that an actor's thread will have at the end of its inbox."""
+
+    def __init__(self) -> None:
+        self.lock = threading.Lock()  # Several handlers may serve one actor.
+        self.told: TellCollector | None = None
+
+
+_delegates: Final[weakref.WeakKeyDictionary[pykka.ActorRef[Any], _Delegate]] = weakref.WeakKeyDictionary()
 
 
 @contextlib.contextmanager
 def delegated_to(actor: pykka.ActorRef[Any]) -> Iterator[None]:
     """Collect the tells of `actor` too, from the message that this block sends it.
 
-    Only the tells of that message can fail the record. Wait for its answer after this block, but inside `with told:`.
+    Wait for its answer after this block, but inside `with told:`.
+    Marking that message takes two further ones, so only an actor that has told something gets the marks.
+    Until then, a refused tell of another message may fail one attempt at a record.
     """
-    with _delegates.get(actor) or _delegates.setdefault(actor, threading.Lock()):
-        _set_in(actor, (current, current.get()), (sender.current, sender.current.get()), (teller, teller.get()))
+    told = current.get()
+    is_marked = told is not None and told.has_told
+    delegate = _delegates.get(actor) or _delegates.setdefault(actor, _Delegate())
+    with delegate.lock:
+        if is_marked or delegate.told is not told:
+            delegate.told = told
+            _set_in(actor, (current, told), (sender.current, sender.current.get()), (teller, teller.get()))
         yield
-        _set_in(actor, (teller, "no record"))
+        if is_marked:
+            _set_in(actor, (teller, "no record"))
 
 
 def _set_in(actor: pykka.ActorRef[Any], *values: tuple[ContextVar[Any], object]) -> None:

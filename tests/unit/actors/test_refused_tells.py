@@ -134,6 +134,9 @@ def test_the_other_messages_of_an_actor_fail_no_record(culprit: str, fails: bool
 
     actor = Busy.start()
     try:
+        with told:  # Only the records of an actor that has told something are marked.
+            told.refuse(InvalidRequest("the first tell"))
+        assert told.take_refusal() is not None
         with told, pending_publishes.delegated_to(actor):
             actor.tell("first record")
         with told:
