@@ -389,7 +389,7 @@ class StateActor(Actor[StateMessage]):
         awaited, self._awaited = self._awaited, []
         for command, reply in awaited:
             if command <= self._progress.applied:
-                self._progress.is_new = False  # Only the node's catch-up awaits commands here.
+                self._progress.is_new = False  # The first to await a command here is the node's catch-up.
                 reply.set(True)
             elif self._progress.error is not None or self.actor_stopped.happened:
                 reply.fail(self._progress.error or CoterieError("the node is stopping"))
