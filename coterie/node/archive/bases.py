@@ -55,6 +55,7 @@ class BaseUpload:
 
     Attributes:
         has_failed: Whether the last step has failed.
+        has_file: Whether it takes room on the data disk, with its own file or with that of its snapshot.
     """
 
     def __init__(self, lineage: Lineage, draft: Draft, content: Iterator[bytes], source: IO[bytes], parts: dict[str, int]) -> None:
@@ -62,6 +63,7 @@ class BaseUpload:
         self._content, self._source, self._parts = content, source, parts
         self._unsent = bytearray()
         self._pace = Pace(PART)
+        self.has_file = source.seekable()
         self.has_failed = False
 
     def step(self) -> bool:

@@ -512,6 +512,31 @@ def test_a_base_that_waits_for_the_archive_leaves_a_full_disk(node, tmp_path, mo
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.parametrize(("opens", "stays"), [(io.BytesIO, False), (Stream, True)])
+def test_a_waiting_base_closes_the_file_of_its_snapshot_on_a_full_disk(node, full_disk, monkeypatch, opens, stays):
+    snapshots = []
+    node.opens = lambda content: snapshots.append(opens(content)) or snapshots[-1]
+    node.data = noise(3 << 20)
+    monkeypatch.setattr(bases, "READ_AHEAD", 1)
+    node.store.failing = "/parts/"
+    node.start(seconds=2)
+    monkeypatch.setattr(archiver, "spare", lambda directory: -1)
+    node.run(1)
+    assert snapshots[0].closed != stays
+
+
+def test_the_base_of_an_earlier_run_leaves_a_full_disk_during_an_outage(node, tmp_path, monkeypatch):
+    node.store.failing = "/parts/"
+    node.start(seconds=2)
+    node.archiver.close(finish=True)
+    node.store.failing = ""
+    node.start()
+    assert list(tmp_path.iterdir())
+    monkeypatch.setattr(archiver, "spare", lambda directory: -1)
+    node.run(1)
+    assert list(tmp_path.iterdir()) == []
+
+
 @pytest.mark.parametrize("restarts", [False, True])
 def test_a_full_archive_deletes_its_expired_bases_and_recovers(node, restarts):
     node.data = noise(100_000)
