@@ -132,6 +132,7 @@ class SnapshotManager:
         self._asking = False
         self._looked_at = (0, 0)  # This holds the log's last index and bytes at the latest check.
         self._step_at: float | None = None
+        self._squeezes = False  # A lack of room has caused the current compaction. Its first steps may have ended that lack.
         # This maps each follower that got a snapshot to the time until which the log waits for it.
         self._catching_up: dict[str, float] = {}
         self._no_room = (0, "")  # This holds the last index of a snapshot that did not fit on the disk, and the warning about it.
@@ -248,7 +249,8 @@ class SnapshotManager:
         self._asking = False
         # After a snapshot the state machine may be ahead of `handed_out`. The core still has to read the later entries from the log.
         index = min(index, self.core.handed_out)
-        if self._compaction.squeezed:
+        self._squeezes = self._compaction.squeezed
+        if self._squeezes:
             index = min(index, self.core.followers_have())
         # The limit is what the state machine has synced, and not what it has applied. The buffer writer stores applied entries later,
         # and a power failure can undo its last transactions. A restart then reads those entries from the log again. If we had removed
@@ -270,7 +272,7 @@ class SnapshotManager:
         elif self._outgoing.under_way or self._is_awaited(index):
             self._step_at = now + 1.0
         else:
-            if self._compaction.squeezed:
+            if self._squeezes:
                 self._before_squeeze(index)
             with contextlib.suppress(DiskFull):
                 self._remove_up_to(index)

@@ -12,6 +12,7 @@ from coterie.actors.raft.messages import SnapshotArrived, SnapshotSent
 from coterie.actors.raft.settings import Settings
 from coterie.actors.raft.snapshot_manager import SnapshotManager
 from coterie.actors.runtime.futures import refused, succeeded
+from coterie.node.archive.dropped import LongerLog
 from coterie.proto.raft_messages import NOOP, LogEntry, SnapshotResponse
 from coterie.transport.logs import Log
 from tests.support.cores.snapshot_requests import YOU, request
@@ -21,9 +22,20 @@ def ignore(*_):
     pass
 
 
-def managing(log, answer, **core):
-    settings = Settings(trailing_entries=10)
-    manager = SnapshotManager("n1", log, settings, None, lambda _: answer, ignore, lambda done, call: call(done), Log("coterie.test"), None)
+def managing(log, answer, trailing=10, before_squeeze=ignore, **core):
+    settings = Settings(trailing_entries=trailing)
+    manager = SnapshotManager(
+        "n1",
+        log,
+        settings,
+        None,
+        lambda _: answer,
+        ignore,
+        lambda done, call: call(done),
+        Log("coterie.test"),
+        None,
+        before_squeeze=before_squeeze,
+    )
     manager.core = SimpleNamespace(
         room=0, spent=False, log=SimpleNamespace(total_bytes=0), snapshot_sent=ignore, not_installed=ignore, **core
     )
@@ -43,6 +55,24 @@ def test_the_log_keeps_the_entries_after_a_snapshot_for_its_follower(end):
     vars(follower).update(end)
     manager.compact(math.inf)
     assert log.first_index == 91
+
+
+@pytest.mark.parametrize("cause", ["a low disk", "a disk that was low", "a failed write"])
+def test_the_archive_can_copy_all_entries_that_a_lack_of_room_removes(cause):
+    log = MemoryLog()
+    log.append([LogEntry(index, 1, NOOP, None, None, b"") for index in range(1, 101)])
+    longer = LongerLog(log)
+    manager = managing(log, succeeded(100), 1000, longer.keep, last_index=100, commit=100, handed_out=100, followers_have=lambda: 100)
+    if cause == "a failed write":
+        manager.make_room(serves_followers=True)
+    else:
+        manager.core.room = 1
+        manager.look()
+        if cause == "a disk that was low":
+            manager.core.room = 0
+            manager.look()
+        manager.compact(math.inf)
+    assert (log.first_index > 1, longer.first_index) == (True, 1)
 
 
 def test_a_follower_says_that_a_snapshot_does_not_fit_until_it_has_caught_up():
