@@ -456,6 +456,18 @@ def test_a_leader_with_another_key_uploads_nothing(world, written, given, origin
         take_over(node, world.store, given, origin, node.log.last_index)
 
 
+@pytest.mark.parametrize("has_segment", [False, True])
+def test_a_lineage_without_a_base_hides_no_key(world, monkeypatch, has_segment):
+    node = founded(world, "k" * 32)
+    later = "29990101T000000Z-aaaaaaaa-000000"
+    (world.root / later).mkdir()
+    if has_segment:
+        writer.Writer(node, Lineage(world.store, later, node.key), 1, 0).upload(2)
+        world.store.delete_folder(node.writer.lineage.name)
+    with pytest.raises(CannotOpen):
+        take_over(node, world.store, "", "ffffffff", node.log.last_index)
+
+
 def test_an_object_under_another_name_is_refused(world):
     node = founded(world)
     node.upload(), node.upload()
