@@ -18,7 +18,7 @@ from urllib.parse import urlsplit
 import attrs
 
 from coterie.actors.host_process.imports import IMPORTING
-from coterie.node.archive.errors import ArchiveError, Busy, Unreadable
+from coterie.node.archive.errors import ArchiveError, Busy, Full, Unreadable
 
 if TYPE_CHECKING:
     from obstore.store import RetryConfig, S3Store
@@ -102,6 +102,7 @@ class _Failure:
     code: str = ""  # The code is S3's name for the error, such as "NoSuchKey".
     is_busy: bool = False  # The server has said that it is overloaded or failing.
     is_cut_off: bool = False  # The request has got no whole answer.
+    is_full: bool = False
 
 
 def _failure_of(error: BaseException) -> _Failure:
@@ -129,7 +130,7 @@ def _failure_of(error: BaseException) -> _Failure:
     else:
         cause = "the server refuses the request; check AWS_ENDPOINT_URL, and the bucket's rules" if code else _NO_S3
     answer = f"{status or ''} {code}".strip()
-    return _Failure(f"{cause} (the answer was {answer})", code, is_busy)
+    return _Failure(f"{cause} (the answer was {answer})", code, is_busy, is_full=cause is _FULL)
 
 
 def _attempt[T](work: Callable[[], T]) -> T | _Failure:
@@ -239,6 +240,8 @@ class Bucket:
         return outcome
 
     def _error(self, failure: _Failure) -> ArchiveError:
+        if failure.is_full:
+            return Full(f"{self.url}: {failure.text}")
         may_pass = failure.is_busy or (failure.is_cut_off and self._has_answered)
         return (Busy if may_pass else ArchiveError)(f"{self.url}: {failure.text}")
 

@@ -13,5 +13,9 @@ class Unreadable(ArchiveError):
     """The archive answers, but an object is missing, damaged, or has another key."""
 
 
+class Full(ArchiveError):
+    """The archive has no room for an object."""
+
+
 class Busy(ArchiveError):
     """The bucket is overloaded or briefly away, so a repeat may succeed."""

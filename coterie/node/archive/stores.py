@@ -6,6 +6,7 @@ A name is relative to the archive's root, and has slashes. An object appears who
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import secrets
 import shutil
@@ -18,7 +19,7 @@ from typing import Final, Protocol
 from coterie.actors.config.archive import parse_archive
 from coterie.actors.disk.flush import flush, sync_directory
 from coterie.node.archive.bucket import Bucket
-from coterie.node.archive.errors import ArchiveError, Busy, Unreadable
+from coterie.node.archive.errors import ArchiveError, Busy, Full, Unreadable
 
 __all__ = ["ArchiveError", "Directory", "Patient", "Store", "Unreadable", "open_store"]
 
@@ -136,7 +137,8 @@ class Directory:
                 raise ArchiveError(f"{self.url}: {error.filename}: {error.strerror}; check what else changes that directory") from None
             raise ArchiveError(f"{self.url}: there is no such directory; mount its disk, or create it for the node's user") from None
         except OSError as error:
-            raise ArchiveError(f"{self.url}: {error.strerror}; check that file system, and this user's permissions") from None
+            kind = Full if error.errno in (errno.ENOSPC, errno.EDQUOT) else ArchiveError
+            raise kind(f"{self.url}: {error.strerror}; check that file system, and this user's permissions") from None
 
     def put(self, name: str, data: bytes) -> None:
         with self._errors():

@@ -18,6 +18,7 @@ from coterie.node.archive import archiver, bases, pace, reading, writer
 from coterie.node.archive.archiver import EARLY, FRESH, GRACE, STOP_PATIENCE, TICK, UNREAD, Archiver
 from coterie.node.archive.bucket import TIMEOUT
 from coterie.node.archive.dropped import LongerLog
+from coterie.node.archive.errors import Full
 from coterie.node.archive.lineage import ENCRYPTED, Lineage, lineages, new_name, origin_of
 from coterie.node.archive.reports import archive_meta, mismatch_warnings
 from coterie.node.archive.stores import ArchiveError, Unreadable
@@ -116,7 +117,7 @@ class Objects(dict):
     def put(self, name, data):
         self._request("put", name)
         if self.room is not None and self.size + len(data) > self.room:
-            raise ArchiveError("the archive is full")
+            raise Full("the archive is full")
         if self.rate:
             self._turns.sleep(min(seconds := len(data) / self.rate, TIMEOUT))
             if seconds > TIMEOUT:
@@ -564,6 +565,37 @@ def test_the_parts_of_an_abandoned_base_make_room_for_the_next(node, full_disk):
     node.append()
     node.run(5)
     assert (node.status.why, node.restorable) == ("", 3)
+
+
+@pytest.mark.parametrize("is_elected", [False, True])
+def test_a_base_that_does_not_fit_leaves_its_room_to_the_entries(node, full_disk, is_elected):
+    node.start()
+    node.data = noise(300_000)
+    node.store.room = node.store.size + 200_000
+    node.archiver.odd = frozenset({"n2"})
+    node.run(1)
+    node.store.room = node.store.size
+    node.term += is_elected
+    for _ in range(30):
+        node.append(data=noise(1000))
+        node.run(3)
+        assert node.restorable == node.log.last_index
+    assert node.status.why == "the archive is full"
+    node.store.room = None
+    node.run(archiver.LONGEST_BASE_PAUSE)
+    assert (len(node.store.having("/bases/")), node.status.why) == (2, "")
+
+
+def test_a_full_archive_keeps_the_parts_of_a_base_without_which_it_is_useless(node):
+    node.data = noise(300_000)
+    node.store.room = 200_000
+    node.start()
+    node.store.room = node.store.size
+    node.append()
+    node.run(5)
+    node.store.room = None
+    node.run(3)
+    assert (len(node.backups), node.restorable) == (1, 3)
 
 
 # -- short runs and slow uplinks --------------------------------------------------------------------------------------------------------

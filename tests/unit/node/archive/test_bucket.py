@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from coterie.node.archive import bucket
+from coterie.node.archive.errors import Full
 from coterie.node.archive.stores import ArchiveError, Unreadable, open_store
 from tests.support.fake_bucket import EMPTY, URL, answering, error
 from tests.support.ports import free_port
@@ -70,6 +71,15 @@ def test_each_request_reports_only_the_cause_of_a_refusal(status, body, advice):
         assert advice in refusal(lambda: store.names("a"))
         assert advice in refusal(lambda: store.folders(""))
         assert advice in refusal(lambda: store.delete(["a"]))
+
+
+@pytest.mark.parametrize(
+    ("status", "code", "is_full"), [(507, "XMinioStorageFull", True), (403, "QuotaExceeded", True), (403, "AccessDenied", False)]
+)
+def test_only_a_full_bucket_makes_the_leader_free_room(status, code, is_full):
+    with answering(lambda _: (status, error(code))), pytest.raises(ArchiveError) as raised:
+        open_store(URL).put("a", b"x")
+    assert isinstance(raised.value, Full) == is_full
 
 
 @pytest.mark.parametrize(

@@ -7,11 +7,11 @@ from copy import deepcopy
 
 import pytest
 
-from coterie.actors.errors import InvalidRequest
+from coterie.actors.errors import InvalidRequest, NotLeader
 from coterie.actors.management.messages import TakenBackup
 from coterie.actors.raft.log import MemoryLog
 from coterie.node.archive import reading, writer
-from coterie.node.archive.lineage import CannotOpen, Lineage, iso, lineages
+from coterie.node.archive.lineage import BaseName, CannotOpen, Lineage, iso, lineages
 from coterie.node.archive.stores import Unreadable, open_store
 from coterie.node.archive.terms import Terms
 from coterie.node.archive.writer import DAY, Forked, take_over
@@ -466,6 +466,21 @@ def test_a_lineage_without_a_base_hides_no_key(world, monkeypatch, has_segment):
         world.store.delete_folder(node.writer.lineage.name)
     with pytest.raises(CannotOpen):
         take_over(node, world.store, "", "ffffffff", node.log.last_index)
+
+
+def test_a_deposed_leader_leaves_the_parts_of_its_successor(world, monkeypatch):
+    node = founded(world)
+    successor = node.copy()
+    successor.lead(), successor.upload()
+    part = successor.writer.lineage.put_part(BaseName(3, world.now, ""), 0, b"part")
+
+    def refuse():
+        raise NotLeader
+
+    monkeypatch.setattr(node, "confirmed_commit", refuse)
+    with pytest.raises(NotLeader):
+        node.writer.begin_base(refuse, world.root / "base", lambda: True)
+    assert (world.root / part).exists()
 
 
 def test_an_object_under_another_name_is_refused(world):

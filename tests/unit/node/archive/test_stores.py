@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from coterie.node.archive.errors import Full
 from coterie.node.archive.stores import ArchiveError, Store, Unreadable, open_store
 from tests.support.seaweed import BUCKET, KEY_ID, SECRET, running_seaweed
 
@@ -110,7 +111,7 @@ def test_an_upload_to_a_full_directory_leaves_no_folder(tmp_path, monkeypatch):
         raise OSError(errno.ENOSPC, "No space left on device")
 
     monkeypatch.setattr("coterie.node.archive.stores.flush", refuse)
-    with pytest.raises(ArchiveError, match="No space left"):
+    with pytest.raises(Full, match="No space left"):
         open_store(tmp_path.as_uri()).put("one/log/0/1", b"x")
     assert list(tmp_path.iterdir()) == []
 
