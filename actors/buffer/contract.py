@@ -22,7 +22,7 @@ import attrs
 
 from coterie.actors.buffer.storage import Row, RowChange, Storage
 from coterie.actors.messages import Retention
-from coterie.actors.runtime.durations import LONGEST
+from coterie.actors.runtime.durations import LONGEST, Seconds
 from coterie.proto.command import COMMANDS_TOPIC
 from coterie.proto.record_batch import time_of
 from coterie.proto.topic_command import NO_SETTINGS, Rule, StoredSettings
@@ -556,7 +556,7 @@ class RetentionPolicy:
 
 
 def as_retention(rule: Rule) -> Retention:
-    return Retention(rule.pattern, rule.records, rule.size, None if rule.age is None else rule.age / 1000)
+    return Retention(rule.pattern, rule.records, rule.size, None if rule.age is None else Seconds(rule.age / 1000))
 
 
 def as_rule(retention: Retention) -> Rule:

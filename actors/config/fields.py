@@ -23,7 +23,7 @@ from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.messages import Retention
 from coterie.actors.runtime import arguments
 from coterie.actors.runtime.arguments import if_valid, plain, trimmed, warn_once
-from coterie.actors.runtime.durations import LONGEST, Duration, is_bare, seconds
+from coterie.actors.runtime.durations import LONGEST, Duration, Seconds, is_bare, seconds
 from coterie.proto.gossip_security import KEY_SIZES
 from coterie.proto.record_batch import MAX_NAME
 from coterie.proto.topic_command import MAX_TOPICS
@@ -400,7 +400,7 @@ def _limits(text: str, read_age: Callable[[str], float] = seconds) -> dict[str, 
     for name, value in zip(map(str.lower, parts[::2]), parts[1::2], strict=True):
         try:
             if name == "age":
-                found["age"] = read_age(value)
+                found["age"] = Seconds(read_age(value))
                 continue
             number = arguments.whole(value) if name == "records" else arguments.size(value)
             if not 0 < number <= 1 << 50:

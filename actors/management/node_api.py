@@ -23,6 +23,7 @@ from coterie.actors.management.service import ClusterService
 from coterie.actors.messages import DeleteTopics, Read, Retention, SetRetention
 from coterie.actors.replication.messages import MOST_TROUBLES, HandlerTrouble
 from coterie.actors.runtime import LightFuture
+from coterie.actors.runtime.durations import known_seconds
 from coterie.actors.runtime.futures import refused
 from coterie.proto.command import COMMANDS_TOPIC
 from coterie.proto.errors import WireError
@@ -303,8 +304,8 @@ class _Node:
                 return node.ChangeTopicsReply(settings=encode_topics(TopicCommand(settings=stored)), applied=applied)
             wait_for(self._ports.store_settings(settings), call, READ_PATIENCE)
             return node.ChangeTopicsReply()
-        limits = [getattr(request, name) if request.HasField(name) else None for name in ("records", "bytes", "age")]
-        rule = SetRetention(Retention(request.pattern, *limits))
+        records, size, age = [getattr(request, name) if request.HasField(name) else None for name in ("records", "bytes", "age")]
+        rule = SetRetention(Retention(request.pattern, records, size, known_seconds(age)))
         carry_out(self._service, DeleteTopics(tuple(request.delete)) if request.delete else rule, call)
         return node.ChangeTopicsReply()
 

@@ -43,7 +43,7 @@ from coterie.actors.messages import (
 )
 from coterie.actors.raft.messages import RaftReport
 from coterie.actors.runtime import arguments
-from coterie.actors.runtime.durations import age_seconds
+from coterie.actors.runtime.durations import age_seconds, known_seconds
 from coterie.proto import cluster_json
 from coterie.proto.call_digests import call_digest
 from coterie.proto.errors import WireError
@@ -379,7 +379,7 @@ def _parse(kind: Any, value: Any) -> Any:
         if not attrs.has(kind):
             return value
         # `status_document` omits the pattern from the retention of a topic.
-        given = {"Pattern": "", **value} if kind is Retention else value or {}
+        given = {"Pattern": "", **value, "Age": known_seconds(value.get("Age"))} if kind is Retention else value or {}
         return kind(**{name: _parse(_types(kind)[name], given[key]) for name, key in _keys(kind).items() if key in given})
     if isinstance(kind, UnionType):  # The only unions here have the form `X | None`.
         return None if value is None else _parse(get_args(kind)[0], value)

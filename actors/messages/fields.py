@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.runtime.arguments import if_valid, plain, size, switch, whole
-from coterie.actors.runtime.durations import Duration, age_seconds, seconds
+from coterie.actors.runtime.durations import Duration, Seconds, age_seconds, known_seconds, seconds
 
 if TYPE_CHECKING:
     from uuid import UUID
@@ -81,6 +81,15 @@ def to_age(value: Duration | None) -> float | None:
         return None if value is None else age_seconds(value)
     except ValueError as error:
         raise InvalidRequest(f"age={value!r}: {error}") from None
+
+
+def as_age(value: Duration | None) -> float | None:
+    """Like `to_age`, but return a plain number, and leave other values to the receiver."""
+    number: float | None = known_seconds(value)
+    if not isinstance(number, Seconds):
+        return number
+    to_age(value)
+    return float(number)
 
 
 def as_whole(value: int | None) -> int | None:

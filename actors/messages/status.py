@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 import attrs
 
-from coterie.actors.messages.fields import as_size, as_text, as_whole, to_seconds
+from coterie.actors.messages.fields import as_age, as_size, as_text, as_whole
 from coterie.proto.status_warnings import NOTICE, Facts, StatusWarning
 
 
@@ -21,13 +21,13 @@ class Retention:
         pattern: The names of the topics, with the wildcards `*`, `?` and `[…]` of a shell.
         records: Number of records per topic, at least 1.
         size: Bytes of records per topic, at least 1.
-        age: Seconds after which a record is removed. 0: no limit.
+        age: Seconds after which a record is removed. Give it with a unit, such as `"30d"`, or as a `timedelta`. 0: no limit.
     """
 
     pattern: str = attrs.field(converter=as_text)
     records: int | None = attrs.field(default=None, converter=as_whole)
     size: int | None = attrs.field(default=None, converter=as_size)
-    age: float | None = attrs.field(default=None, converter=to_seconds)
+    age: float | None = attrs.field(default=None, converter=as_age)
 
 
 @attrs.define(frozen=True)

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from heapq import nsmallest
 from typing import Any, NamedTuple
 
-from coterie.actors.buffer.contract import ReplicationBuffer, RetentionPolicy, as_rule
+from coterie.actors.buffer.contract import ReplicationBuffer, RetentionPolicy, TopicLimits, as_rule
 from coterie.actors.buffer.held import Verdict
 from coterie.actors.errors import CoterieError, InvalidRequest, VersionMismatch
 from coterie.actors.messages import DeleteTopics, Retention, RosterMember, SetRetention, TopicStatus
@@ -26,7 +26,7 @@ from coterie.actors.replication.publish_checks import check_name, check_timeout,
 from coterie.actors.replication.state_machine import StateMachine
 from coterie.actors.replication.subscriber import MOST_SAID
 from coterie.actors.runtime import LightFuture, Ref, gather
-from coterie.actors.runtime.durations import LONGEST
+from coterie.actors.runtime.durations import LONGEST, Seconds
 from coterie.proto import warning_kinds
 from coterie.proto.errors import brief
 from coterie.proto.formats import FORMAT_15
@@ -82,6 +82,10 @@ class Administration:
             reply.fail(error)
             return
         self._raft.ask(Propose(encode_topics(command), term=topology.term), block=False).pass_to(reply)
+
+
+def _as_status(limits: TopicLimits) -> Retention:
+    return Retention("", limits.records, limits.size, Seconds(limits.age))
 
 
 def topic_command(message: DeleteTopics | SetRetention, known: Collection[str], rules: int) -> TopicCommand:
@@ -168,7 +172,7 @@ class Report:
                     stored.first_seq or 1,
                     acked,
                     stored.size,
-                    Retention("", *self._retention.of(name)),
+                    _as_status(self._retention.of(name)),
                 )
                 for name, seq, stored, acked in rows
             )

@@ -38,6 +38,20 @@ _ISO: Final = re.compile(rf"P(?=.*\d)(?:{_NUMBER}W)?(?:{_NUMBER}D)?(?:T(?:{_NUMB
 _VALID: Final = "give a duration such as '1500ms', '90s', '1h30m' or '7d', or seconds (units: ns us ms s m h d w)"
 
 
+class Seconds(float):
+    """A number that is known to count seconds, and so needs no unit."""
+
+    __slots__ = ()
+
+
+def known_seconds(value: Any) -> Any:
+    """Read a duration of a format that counts seconds. Other values stay as they are."""
+    try:
+        return Seconds(seconds(value))
+    except ValueError:
+        return value
+
+
 def seconds(value: Any) -> float:
     """Convert a duration to seconds. Raises ValueError, which says what is valid."""
     if isinstance(value, timedelta):
@@ -61,11 +75,11 @@ def is_bare(value: Any) -> bool:
     if isinstance(value, str):
         has_unit = not _SECONDS.fullmatch(trimmed(value))
     else:
-        has_unit = isinstance(value, timedelta) or getattr(getattr(value, "dtype", None), "kind", "") == "m"
+        has_unit = isinstance(value, timedelta | Seconds) or getattr(getattr(value, "dtype", None), "kind", "") == "m"
     return not has_unit and seconds(value) != 0
 
 
-def age_seconds(value: Any) -> float:
+def age_seconds(value: Any) -> Seconds:
     """Like `seconds`, for an age at which data is deleted. It needs a unit.
 
     Other tools count such an age in days, and nobody can undo a deletion.
@@ -73,7 +87,7 @@ def age_seconds(value: Any) -> float:
     number = seconds(value)
     if is_bare(value):
         raise ValueError(f"needs a unit, such as {number:.15g}d or {number:.15g}s, because older data is deleted")
-    return number
+    return Seconds(number)
 
 
 def _float(value: Any) -> float:

@@ -47,7 +47,7 @@ STATUS = ClusterStatus(
     commit_index=41,
     applied_index=41,
     last_index=42,
-    topics=(TopicStatus("orders", 9, 8, 1, {"n1": 9, "n2": 7}, 720, Retention("", 1000, 5000, 60.0)),),
+    topics=(TopicStatus("orders", 9, 8, 1, {"n1": 9, "n2": 7}, 720, Retention("", 1000, 5000, "60s")),),
     dropped={"gossip: packets": 2},
 )
 

@@ -20,6 +20,7 @@ from coterie.actors import errors, handler, handler_messages
 from coterie.actors.errors import CoterieError, VersionMismatch, describe
 from coterie.actors.messages import events, requests, status
 from coterie.actors.runtime.arguments import plain
+from coterie.actors.runtime.durations import known_seconds
 from coterie.actors.state_file import StateFile
 from coterie.actors.tracing import Traced, from_text, to_text
 from coterie.mesh.broadcasts import messages as live_messages
@@ -146,6 +147,8 @@ def build(name: str, fields: dict[str, Any]) -> Any:
     made = _CLASSES.get(name)
     if made is None:
         return Unreadable(f"this version of coterie does not know {name:.80}; restart the service and its node with the same version")
+    if made is status.Retention:
+        fields = fields | {"age": known_seconds(fields.get("age"))}
     known = _FIELDS[made]
     if tuple(fields) == known:
         return made(**fields)

@@ -26,11 +26,11 @@ def test_a_node_without_a_setting_uses_the_stored_one_until_a_value_is_given(tmp
         cluster.publish("audit", b"entry")
         eventually(lambda: "has stored this node's retain_records, retain_age, retain_topics" in caplog.text)
     with Cluster(**node) as cluster:
-        assert retention(cluster, "audit") == Retention("", 500_000, 5_000_000_000, 30 * 86400)
+        assert retention(cluster, "audit") == Retention("", 500_000, 5_000_000_000, "30d")
     with Cluster(**node, retain_records=100_000, retain_topics=""):
         eventually(lambda: "has stored this node's retain_records, retain_topics" in caplog.text)
     with Cluster(**node) as cluster:
-        assert retention(cluster, "audit") == Retention("", 100_000, 256 << 20, 30 * 86400)
+        assert retention(cluster, "audit") == Retention("", 100_000, 256 << 20, "30d")
 
 
 def test_the_setting_of_a_follower_reaches_the_other_nodes():

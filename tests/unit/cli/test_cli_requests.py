@@ -412,7 +412,7 @@ def test_topic_commands_follow_the_redirect_to_the_leader(servers: Servers, clus
     assert clusterctl("topics", "retain", "logs.*", "--reset", "--addr", servers.addr).code == 0
     assert servers.leader.asked == [
         DeleteTopics(("a b", "c")),
-        SetRetention(Retention("logs.*", 10, None, 86400.0)),
+        SetRetention(Retention("logs.*", 10, None, "86400s")),
         SetRetention(Retention("logs.*")),
     ]
     ran = clusterctl("topics", "retain", "logs.*", "--age", "30", "--addr", servers.addr)

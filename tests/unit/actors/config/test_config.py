@@ -275,7 +275,7 @@ def test_valid_values_are_accepted_in_every_notation() -> None:
 def test_retention_rules_for_topics_are_parsed() -> None:
     config = Config(node_id="n1", retain_age="168h", retain_topics=" logs.*: records=1000 age=1h30m; svc:audit : bytes=5000;")
     assert config.retain_age == 168 * 3600
-    assert config.retention_rules() == (Retention("logs.*", 1000, None, 5400.0), Retention("svc:audit", None, 5000, None))
+    assert config.retention_rules() == (Retention("logs.*", 1000, None, "5400s"), Retention("svc:audit", None, 5000, None))
 
 
 SECURED = {"tls_enable": True, "tls_ca": "ca.pem", "tls_cert": "n1.pem", "tls_key": "n1-key.pem"}

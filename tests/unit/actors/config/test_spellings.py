@@ -125,13 +125,13 @@ def test_spaces_stay_in_an_id_that_a_directory_may_have_stored(warnings):
     [
         *(f"audit: records=5 bytes=1kB{between}my logs.*: age=1h 30m" for between in (";", "\n", "\r\n", ", ", " ", "  # note\n")),
         "audit:\n  records = 5,\n  size = 1 kB\n'my logs.*':\n  age=90 min\n",
-        ["audit: records=5 bytes=1000", Retention("my logs.*", age=5400)],
+        ["audit: records=5 bytes=1000", Retention("my logs.*", age="90m")],
         {"audit": {"records": 5, "size": "1kB"}, "my logs.*": {"age": timedelta(minutes=90)}},
     ],
 )
 def test_retention_rules_are_told_apart(written):
     rules = Config(node_id="n1", retain_topics=written).retention_rules()
-    assert rules == (Retention("audit", 5, 1000), Retention("my logs.*", age=5400))
+    assert rules == (Retention("audit", 5, 1000), Retention("my logs.*", age="5400s"))
 
 
 # -- schedules --------------------------------------------------------------------------------------------------------------------

@@ -426,7 +426,7 @@ def retained(node, topic):
 
 
 def test_limits_apply_by_pattern_and_age_also_to_idle_topics():
-    rules = [Retention("logs.*", records=5), Retention("news", age=0.01)]
+    rules = [Retention("logs.*", records=5), Retention("news", age="10ms")]
     with cluster("n1", retain_records=20, retain_topics=rules, gap=0.0) as (n1, _):
         notes = n1.handle()
         for n in range(40):

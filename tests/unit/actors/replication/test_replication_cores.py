@@ -440,7 +440,7 @@ def test_total_limit_shrinks_the_largest_topics_first():
 
 def test_longest_pattern_wins_and_cluster_rules_win_over_the_configuration():
     policy = RetentionPolicy(
-        TopicLimits(100, 1000, 0.0), [Retention("logs.*", records=10), Retention("logs.debug.*", size=50), Retention("*", age=9.0)]
+        TopicLimits(100, 1000, 0.0), [Retention("logs.*", records=10), Retention("logs.debug.*", size=50), Retention("*", age="9s")]
     )
     assert policy.of("logs.a") == (10, 1000, 9.0)
     assert policy.of("logs.debug.a") == (10, 50, 9.0)

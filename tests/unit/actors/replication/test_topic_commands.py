@@ -192,7 +192,7 @@ def test_cluster_retention_applies_at_once_and_overrides_the_configuration():
 def test_retention_rules_survive_a_restart_and_are_in_snapshots():
     buffer, other, content = MemoryBuffer(), MemoryBuffer(), io.BytesIO()
     with quorum("n1", buffers={"n1": buffer}, gap=0.0) as (n1, _):
-        n1.publisher.ask(SetRetention(Retention("t", records=2, age=60.0)), timeout=WAIT)
+        n1.publisher.ask(SetRetention(Retention("t", records=2, age="60s")), timeout=WAIT)
         publish(n1, "t")
         eventually(lambda: span(n1, "t") == (1, 2))
     dump(buffer, content)
