@@ -646,6 +646,46 @@ def test_a_base_whose_file_is_cut_off_is_taken_again(node, tmp_path, keeps):
     assert (len(node.backups), node.restorable) == (2, 4)
 
 
+@pytest.mark.parametrize("event", ["a recovery", "an odd replica"])
+def test_an_unfinished_base_in_doubt_is_taken_again(node, event):
+    node.store.failing = "/parts/"
+    node.start()
+    if event == "a recovery":
+        node.term = FORCED_TERMS + 1
+        node.append()
+    else:
+        node.archiver.odd = frozenset({"n1"})
+    node.run(1)
+    node.store.failing = None
+    node.run(5)
+    assert (len(node.backups), len(node.store.having("/bases/")), node.restorable) == (2, 1, node.log.last_index)
+
+
+def test_an_unfinished_base_that_has_lost_a_part_gets_no_manifest(node):
+    node.store.rate = 100_000
+    node.data = noise(500_000)
+    node.start(seconds=2)
+    del node.store[node.store.having("/parts/")[0]]
+    node.run(40)
+    assert (len(node.backups), len(node.store.having("/bases/")), node.restorable) == (2, 1, 2)
+
+
+def test_an_unfinished_base_that_the_archive_has_overtaken_is_dropped(node, tmp_path):
+    node.store.failing = "/parts/"
+    node.start(archive_keep="28s")
+    (file,) = tmp_path.iterdir()
+    content = file.read_bytes()
+    node.store.failing = None
+    keep_writing(node, 10)
+    node.archiver.close(finish=False)
+    file.write_bytes(content)
+    node.run(10)
+    node.store.requests.clear()
+    node.start(archive_keep="28s")
+    stored = [name.rpartition("/")[2] for _, verb, name in node.store.requests if verb == "put" and "/bases/" in name]
+    assert [int(name.partition("-")[0]) for name in stored] == [node.log.last_index]
+
+
 def test_short_runs_take_later_bases_and_prune(node):
     for _ in range(20):
         node.start(seconds=0, archive_keep="28s")
