@@ -84,7 +84,7 @@ def to_age(value: Duration | None) -> float | None:
 
 
 def as_age(value: Duration | None) -> float | None:
-    """Like `to_age`, but return a plain number, and leave other values to the receiver."""
+    """Like `to_age`, but leave what is no duration to the receiver's check."""
     number: float | None = known_seconds(value)
     if not isinstance(number, Seconds):
         return number
