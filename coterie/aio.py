@@ -141,6 +141,7 @@ class AsyncCluster(AsyncNaming, ClusterBase):
             StorageError: The data directory cannot be used.
             BindFailed: The node cannot bind an address.
         """
+        shutdown.note_start()
         if self._ref is not None and self._ref.is_alive():
             if not self._functions.forked or getattr(self._ref, "started_before_fork", False):
                 raise RuntimeError("this AsyncCluster is already running: create another AsyncCluster for another node")

@@ -125,10 +125,11 @@ class Cluster(Naming, ClusterBase):
         return awaits_node(self._node_config())
 
     def __start_once(self) -> None:
-        if self._ref is None:
-            self.start()
-        if self._ref is None:  # the `start` of a subclass may be older than ours, and start something else
-            Cluster.start(self)
+        with shutdown.implicit_start():
+            if self._ref is None:
+                self.start()
+            if self._ref is None:  # the `start` of a subclass may be older than ours, and start something else
+                Cluster.start(self)
 
     def start(self) -> Self:
         """Start the node, or connect to the one that serves the data directory.
@@ -140,6 +141,7 @@ class Cluster(Naming, ClusterBase):
             StorageError: The data directory cannot be used.
             BindFailed: The node cannot bind an address.
         """
+        shutdown.note_start()
         with self.__starting():
             if self._ref is None or not self._ref.is_alive():
                 preloading.pause_before_fork(self.__pause)

@@ -168,7 +168,7 @@ class Lock(_Lock[Held]):
         """
         item = self._locks.request(self.name, self._wait, self._ttl, threading.get_ident())
         try:
-            if shutdown.in_request():
+            if shutdown.may_hold_server():
                 shutdown.until_server_stops(item.keeper.ask(Take(item), block=False)).get()
             else:
                 item.keeper.ask(Take(item))

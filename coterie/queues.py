@@ -27,6 +27,7 @@ from coterie.actors.runtime import LightFuture, Ref, clock
 from coterie.actors.runtime.durations import Duration, seconds
 from coterie.proto.packing import pack
 from coterie.sdk.actor_call import refuse_bypass
+from coterie.sdk.calls import shutdown
 from coterie.sdk.link import Link
 from coterie.sdk.link.batching import Combiner
 from coterie.state import checks, codec, commands
@@ -332,9 +333,11 @@ class Consumer(Iterator[Message]):
 
         Raises:
             InvalidRequest: The consumer is closed, or the cluster was stopped.
-            Unreachable: The node has failed for good.
+            Unreachable: The node has failed for good, or this process's web server is stopping.
         """
         self._check_process()
+        if shutdown.may_hold_server():
+            shutdown.end_with_server(self._inbox, is_wait=True)
         held = self._inbox.take(None if timeout is None else _seconds("timeout", timeout))
         return None if held is None else Message(held, self._receiver)
 

@@ -14,7 +14,7 @@ import secrets
 import threading
 import time
 from collections.abc import Callable, Mapping
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 import msgpack
 import pykka
@@ -32,6 +32,7 @@ from coterie.django.loading import project_cluster
 from coterie.mesh.broadcasts.messages import MAX_MESSAGE, RESERVED, DiscardKept, SendToOne
 from coterie.proto.packing import pack
 from coterie.sdk.actor_call import warn_of_bypass
+from coterie.sdk.calls import shutdown
 from coterie.sdk.futures import resolved
 from coterie.sdk.shared.listeners import Hub, Hubs, Inbox, positive
 from coterie.transport.limits import FAILURES_EVERY, Repeats, not_logged
@@ -88,10 +89,25 @@ class _Channel(Inbox):
         self.task: asyncio.Task[object] | None = None
         self.seen_missed = 0  # `missed` at the last `receive`
         self.neglected = False  # whether it has dropped a message since then
+        self._interruption: CoterieError | None = None  # the next read raises it once
 
     def drop(self, count: int) -> None:
         self.neglected = True
         super().drop(count)
+
+    def _interrupt(self, error: CoterieError) -> None:
+        """Let the reader raise the error. The channel keeps its messages."""
+        with self._lock:
+            self._interruption = error
+            waiters, self._waiters = self._waiters, []
+        for wake in waiters:
+            wake()
+
+    def _take(self, wake: Callable[[], object] | None) -> bytes | Literal[True] | None:
+        if (error := self._interruption) is not None:
+            self._interruption = None
+            raise error
+        return super()._take(wake)
 
     @property
     def abandoned(self) -> bool:
@@ -124,6 +140,13 @@ class _NamedChannel(_Channel):
                 each.get(timeout=max(0.0, now + RETURN_PATIENCE - time.monotonic()))
         except (CoterieError, pykka.Timeout, pykka.ActorDeadError) as problem:
             LOG.warning("the channel %s may have lost messages that this process has not read: %s", self.name, describe(problem))
+
+
+async def _next_of(channel: _Channel) -> bytes | None:
+    """Return the next message of a channel, unless the wait holds up uvicorn."""
+    if shutdown.may_hold_server():
+        shutdown.end_with_server(channel, is_wait=True)
+    return await channel.next()
 
 
 class _Route:
@@ -375,10 +398,10 @@ class ChannelLayer(BaseChannelLayer):
         own = process.begin_receiving(channel)
         try:
             if "!" in channel:
-                found = await own.next()
+                found = await _next_of(own)
             elif (found := own.poll()) is None:
                 await process.offer(own)
-                found = await own.next()
+                found = await _next_of(own)
         finally:
             process.end_receiving(own)
         if found is None:

@@ -56,6 +56,7 @@ from coterie.durable.hints import (
 from coterie.durable.rows import Rows
 from coterie.proto.packing import pack
 from coterie.sdk.actor_call import CURRENT_CALL, refuse_bypass, warn_of_bypass, warn_once
+from coterie.sdk.calls import shutdown
 from coterie.sdk.link import Link, first_call
 from coterie.sdk.shared.number_checks import UNNUMBERED, Numbers
 from coterie.state.codec import decode_result
@@ -154,6 +155,8 @@ class _Address(Generic[M_contra, R_co, S_co, A_co]):
                 return cast("LightFuture[Output]", succeeded())
         elif self._on_commit is not False and (is_open := TRANSACTIONS.is_open) is not None and is_open():
             self._report_transaction(asks)
+        if asks and shutdown.is_long_ask(seconds):
+            return shutdown.ask_until_server_stops(self._submit(mail, seconds), self.name)
         return self._submit(mail, seconds, blocks=self._blocks and self._waits)
 
     def _report_transaction(self, asks: bool) -> None:

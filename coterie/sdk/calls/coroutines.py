@@ -24,7 +24,7 @@ from coterie.actors.errors import describe
 from coterie.actors.host_process import forks
 from coterie.sdk.calls import exits
 from coterie.sdk.calls.green_loops import private_loop
-from coterie.sdk.calls.interruptions import Began, LoopEnded
+from coterie.sdk.calls.interruptions import OURS, Began, LoopEnded
 
 # A call checks at this interval, in seconds, that its event loop still runs. A loop that stays stopped this long has ended.
 LOOP_CHECK: Final = 1.0
@@ -85,7 +85,7 @@ class TaskFactory:
         self._earlier = earlier
 
     def __call__(self, loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> Any:
-        if exits.OURS.get() and inspect.iscoroutine(coroutine):
+        if OURS.get() and inspect.iscoroutine(coroutine):
             coroutine = _Contained(coroutine)
         return asyncio.Task(coroutine, loop=loop, **options) if self._earlier is None else self._earlier(loop, coroutine, **options)
 
@@ -127,7 +127,7 @@ class Running:
         await _pause()  # `_begun` requires this first line.
         if self.ended.done():  # The call was abandoned, and the application now runs the loop again.
             return
-        exits.OURS.set(True)
+        OURS.set(True)
         _WITNESS.set(self._witness)
         with contextlib.suppress(InvalidStateError):  # The call may have been abandoned meanwhile.
             try:

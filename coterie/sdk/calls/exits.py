@@ -18,6 +18,8 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any, Final
 
+from coterie.sdk.calls.interruptions import OURS
+
 # A function that blocks the event loop is interrupted after this many seconds.
 PATIENCE: Final = 1.0
 # No call begins for this many seconds after an exit. The program stops its cluster meanwhile, unless it has caught the exit.
@@ -27,9 +29,6 @@ HANDLER_CHECK: Final = 0.25
 _SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGALRM, signal.SIGUSR1, signal.SIGUSR2)
 # These modules' handlers only wake their event loop.
 _LOOPS: Final = ("asyncio.unix_events", "uvloop.loop")
-
-# This variable is true inside a function that coterie calls. The asyncio tasks that the function creates inherit it.
-OURS: Final = contextvars.ContextVar("coterie_function", default=False)
 
 
 class _Handler:

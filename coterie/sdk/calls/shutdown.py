@@ -17,15 +17,20 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
-from coterie.actors.errors import CoterieError, Unreachable
+from coterie.actors import sender
+from coterie.actors.errors import CoterieError, DeadlineExceeded, Unreachable
 from coterie.actors.host_process import forks
+from coterie.actors.host_process.contexts import Assignment
 from coterie.actors.host_process.patches import patching
 from coterie.actors.runtime import run_in_thread
 from coterie.actors.runtime.futures import LightFuture
+from coterie.sdk.actor_call import CURRENT_CALL
+from coterie.sdk.calls.interruptions import OURS
+from coterie.sdk.calls.run import CURRENT
 from coterie.sdk.link import ending, masters
 
 JOIN_PATIENCE: Final = 5.0  # The hand-over waits this many seconds for the threads that Python joins, which may be working for a function.
@@ -75,12 +80,14 @@ class _Holder(NamedTuple):
     """Says when a stream ends."""
 
     actor: str  # This is the name of the actor that the stream follows, or "".
-    request: weakref.ref[object] | None  # This is uvicorn's task for the request that has opened it, or else the opener's own task.
     is_wait: bool  # A wait feeds no response but that of its own request.
+    task: weakref.ref[object] | None  # This asyncio task has opened it.
+    thread: weakref.ref[threading.Thread]
+    starter: weakref.ref[Any] | None  # This is the opener's `_STARTER`.
 
 
-# This variable holds uvicorn's task for the current request. The tasks of middlewares inherit it, and so do the threads of plain handlers.
-_REQUEST: Final = contextvars.ContextVar["weakref.ref[object] | None"]("coterie_request", default=None)
+# This variable holds the asyncio task that has started a cluster, which is usually the lifespan's. The tasks that it creates inherit it.
+_STARTER: Final = contextvars.ContextVar["weakref.ref[Any] | None"]("coterie_starter", default=None)
 _watched: Final[weakref.WeakSet[Stoppable]] = weakref.WeakSet()
 _streams: Final[weakref.WeakKeyDictionary[Endless, _Holder]] = weakref.WeakKeyDictionary()
 forks.reset_after_fork(_streams.clear)
@@ -233,12 +240,35 @@ def watch_server() -> None:
     """Let this process's server wait for the functions. Cheap to call again."""
     if (server := getattr(sys.modules.get("uvicorn.server"), "Server", None)) is not None:
         _watch_uvicorn(server)
-        _mark_requests(server)
+
+
+def note_start() -> None:
+    """Note that the caller starts a cluster, so that it is probably the lifespan."""
+    if (task := _own_task()) is not None:
+        _STARTER.set(task)
+
+
+def implicit_start() -> contextlib.AbstractContextManager[object]:
+    """Return a block that undoes `note_start`, since a request may be the caller."""
+    return Assignment(_STARTER, _STARTER.get())
+
+
+def may_hold_server() -> bool:
+    """Return whether the caller's wait may keep uvicorn from stopping.
+
+    The functions that coterie calls have their own grace.
+    """
+    return "uvicorn.server" in sys.modules and not _is_in_function()
+
+
+def _is_in_function() -> bool:
+    return OURS.get() or any(each is not None for each in (CURRENT.get(None), CURRENT_CALL.get(), sender.current.get()))
 
 
 def end_with_server[E: Endless](stream: E, actor: str = "", is_wait: bool = False) -> E:
     """Keep a stream or a wait from holding up the stop of uvicorn, and return it."""
-    _streams[stream] = _Holder(actor, _REQUEST.get() or _own_task(), is_wait)
+    if not _is_in_function():
+        _streams[stream] = _Holder(actor, is_wait, _own_task(), weakref.ref(threading.current_thread()), _STARTER.get())
     watch_server()
     return stream
 
@@ -254,10 +284,10 @@ def _own_task() -> weakref.ref[object] | None:
 class _Wait:
     """Passes on an answer that may never come, or else the interruption."""
 
-    def __init__(self, answer: LightFuture) -> None:
+    def __init__(self, answer: LightFuture, patience: float = BRIEF_WAIT) -> None:
         self.outcome: LightFuture = LightFuture()
         self._answer = answer
-        self._began = time.monotonic()
+        self._until = time.monotonic() + patience
         self._lock = threading.Lock()
         answer.on_done(self._pass_on)  # The answer keeps this object alive.
 
@@ -267,18 +297,35 @@ class _Wait:
 
     def _interrupt(self, error: CoterieError) -> None:
         with self._lock:
-            if not self.outcome.done and time.monotonic() - self._began >= BRIEF_WAIT:
+            if not self.outcome.done and time.monotonic() >= self._until:
                 self.outcome.fail(error)
 
 
-def in_request() -> bool:
-    """Return whether the caller works for a request of uvicorn."""
-    return _REQUEST.get() is not None
+class _Ask(_Wait):
+    """Ends like a timeout, because the actor may still handle the message."""
+
+    def _interrupt(self, error: CoterieError) -> None:
+        super()._interrupt(
+            DeadlineExceeded(
+                "this process's web server is stopping, and the actor may still handle the message; "
+                "to wait for it elsewhere, repeat the ask with the same message_id"
+            )
+        )
 
 
 def until_server_stops[T](answer: LightFuture[T]) -> LightFuture[T]:
     """Return the answer as a future that can't hold up the stop of uvicorn."""
-    return end_with_server(_Wait(answer), is_wait=True).outcome if in_request() else answer
+    return end_with_server(_Wait(answer), is_wait=True).outcome if may_hold_server() else answer
+
+
+def is_long_ask(timeout: float) -> bool:
+    """Return whether the caller's ask needs `ask_until_server_stops`."""
+    return timeout > STREAM_GRACE and may_hold_server()
+
+
+def ask_until_server_stops[T](reply: LightFuture[T], actor: str) -> LightFuture[T]:
+    """Like `until_server_stops`, but each ask gets as long as the default timeout."""
+    return end_with_server(_Ask(reply, STREAM_GRACE), actor, is_wait=True).outcome
 
 
 def outlast_server[E: Endless](stream: E) -> E:
@@ -287,11 +334,29 @@ def outlast_server[E: Endless](stream: E) -> E:
     return stream
 
 
+def _may_be_of_request(holder: _Holder, requests: Collection[object]) -> bool:
+    """Return whether a request may hold a stream. Call it in the server's context.
+
+    A middleware runs its handler in another task, and nothing links that task to its request. So we rule out what can't be a request.
+    """
+    if holder.task is not None and holder.task() in requests:
+        return True
+    starter = None if holder.starter is None or holder.starter is _STARTER.get() else holder.starter()  # Requests inherit the server's.
+    if starter is not None and starter not in requests and not starter.done():
+        return False
+    if (thread := holder.thread()) is threading.main_thread():
+        return holder.task is not None
+    # Plain handlers run in the pools of anyio or `concurrent.futures`.
+    return type(thread).__module__.startswith("anyio.") or (
+        thread is not None and thread in getattr(sys.modules.get(POOL_MODULES[0]), "_threads_queues", ())
+    )
+
+
 async def _end_streams(requests: Collection[object], connections: Collection[object]) -> None:
     """Interrupt each stream whose grace has passed, until no request is open.
 
     It repeats that, because a request may read again, or open another stream.
-    A stream that no open request has opened may feed responses, or serve the lifespan, where an error would fail all requests.
+    A stream of the lifespan or of the application's own thread may feed responses, but an error there could fail all requests.
     So such a stream ends only when nothing but streaming responses holds up the stop.
     """
     import asyncio
@@ -304,9 +369,8 @@ async def _end_streams(requests: Collection[object], connections: Collection[obj
         for reference in _streams.keyrefs():
             if (stream := reference()) is None or (known := _streams.get(stream)) is None:
                 continue
-            is_of_request = known.request is not None and known.request() in requests
             may_feed_response = only_streaming and not known.is_wait
-            if (is_of_request or may_feed_response) and time.monotonic() - began >= grace_of(known.actor):
+            if time.monotonic() - began >= grace_of(known.actor) and (may_feed_response or _may_be_of_request(known, requests)):
                 stream._interrupt(
                     ServerStopping("this process's web server is stopping; end the response, so that its client resumes elsewhere")
                 )
@@ -347,37 +411,6 @@ def _watch_uvicorn(server: Any) -> None:
                 await resolved(run_in_thread("coterie/exit", ending.tell_nodes))
 
     server.shutdown = stop
-
-
-class _Marking:
-    """An ASGI middleware that tells streams which request has opened them."""
-
-    def __init__(self, app: Callable[..., Awaitable[None]]) -> None:
-        self.app = app
-
-    async def __call__(self, scope: dict[str, Any], *channels: object) -> None:
-        if scope["type"] != "lifespan":
-            _REQUEST.set(_own_task())
-        await self.app(scope, *channels)
-
-
-@functools.cache
-@patching("uvicorn.Server.on_tick", "a long poll behind a middleware keeps uvicorn from stopping")
-def _mark_requests(server: Any) -> None:
-    """Put `_Marking` around the application of the main thread's server.
-
-    The first tick comes before the first request. Later ticks reach a server that ran before the process had a cluster.
-    """
-    on_tick = server.on_tick
-
-    @functools.wraps(on_tick)
-    async def tick(self: Any, *args: object, **kwargs: Any) -> object:
-        app = getattr(self.config, "loaded_app", None)
-        if app is not None and not isinstance(app, _Marking) and threading.current_thread() is threading.main_thread():
-            self.config.loaded_app = _Marking(app)
-        return await on_tick(self, *args, **kwargs)
-
-    server.on_tick = tick
 
 
 def _ends_process(server: Any) -> bool:

@@ -217,7 +217,7 @@ class TaskResult[R]:
         if self._eager is not None:
             return msgspec.msgpack.encode(self._eager.records.get(self.id))
         node = first_call.within(message.timeout, self._node)
-        if is_wait and shutdown.in_request():
+        if is_wait and shutdown.may_hold_server():
             return shutdown.until_server_stops(node.ask(message, block=False)).get()
         return node.ask(message)
 

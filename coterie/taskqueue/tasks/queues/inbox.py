@@ -69,6 +69,7 @@ class Inbox:
         self.error: CoterieError | None = None
         self.lease = 0, -math.inf
         self._on_ready = on_ready
+        self._interruption: CoterieError | None = None  # the next `take` raises it once
         self._unread: deque[Held] = deque()
         self._changed = threading.Condition(threading.Lock())
 
@@ -88,11 +89,19 @@ class Inbox:
         self.error = self.error or error
         self.announce()
 
+    def _interrupt(self, error: CoterieError) -> None:
+        with self._changed:
+            self._interruption = error
+            self._changed.notify_all()
+
     def take(self, timeout: float | None) -> Held | None:
         """Return the next task, or None after `timeout` seconds. Raises `error`."""
         until = None if timeout is None else time.monotonic() + timeout
         with self._changed:
             while self.error is None:
+                if (interruption := self._interruption) is not None:
+                    self._interruption = None
+                    raise interruption
                 while self._unread:
                     if not (held := self._unread.popleft()).settled:
                         return held
