@@ -125,6 +125,8 @@ class Running:
 
     async def _await(self, call: Call) -> None:
         await _pause()  # `_begun` requires this first line.
+        if self._task is None:  # An eager task factory has come here before `_begin` has guarded the task.
+            await _pause()
         if self.ended.done():  # The call was abandoned, and the application now runs the loop again.
             return
         OURS.set(True)

@@ -34,6 +34,8 @@ _LOOPS: Final = ("asyncio.unix_events", "uvloop.loop")
 class _Handler:
     """Calls a handler of the application, and looks like it to those who inspect it."""
 
+    depth = 0  # This many handlers are running, each inside the one before.
+
     def __init__(self, handler: Callable[[int, FrameType | None], object], guard: ExitGuard) -> None:
         functools.update_wrapper(self, handler, updated=())
         self.handler = handler
@@ -57,11 +59,21 @@ class _Handler:
             self.is_repeated = False
             self.guard.interrupt()
             return
+        _Handler.depth += 1
         try:
             self.handler(number, frame)
         except (SystemExit, KeyboardInterrupt) as error:
-            if not self.guard.postpone(error, number, self):
+            # A handler that calls an earlier one must get its exit.
+            if _Handler.depth > 1 or not self.guard.postpone(error, number, self):
                 raise
+        finally:
+            _Handler.depth -= 1
+
+    def unwrapped(self) -> Callable[[int, FrameType | None], object]:
+        """Return the handler that would be set now without us."""
+        # `asyncio.run` removes its handler when its main task ends, but only if it finds that very object.
+        task = self.handler.keywords.get("main_task") if isinstance(self.handler, functools.partial) else None
+        return signal.default_int_handler if isinstance(task, asyncio.Task) and task.done() else self.handler
 
 
 class ExitGuard:
@@ -106,7 +118,7 @@ class ExitGuard:
         self._timer = None
         for number in _SIGNALS:
             if isinstance(handler := signal.getsignal(number), _Handler) and handler.guard is self and self._exit is None:
-                signal.signal(number, handler.handler)
+                signal.signal(number, handler.unwrapped())
 
     def postpone(self, error: BaseException, number: int, handler: _Handler) -> bool:
         """Let the loop raise an exit, unless the application's own code is running."""
