@@ -14,6 +14,10 @@ DELIBERATE: Final = "_coterie_deliberate"  # With this attribute, a plain `Handl
 _UNFIT: Final = "_coterie_unfit"  # With this attribute, an error comes from coterie, and a deploy may end it.
 
 
+class FreeAttempt(RuntimeError):
+    """Ends a call through no fault of its own, so its record has not failed."""
+
+
 def is_deliberate(error: BaseException) -> bool:
     """Return whether an error ends its message, so that no retry follows.
 

@@ -19,7 +19,7 @@ import attrs
 import pykka
 from opentelemetry.trace import Span, SpanContext, SpanKind
 
-from coterie.actors.deliberate import is_deliberate, ungrouped
+from coterie.actors.deliberate import FreeAttempt, is_deliberate, ungrouped
 from coterie.actors.errors import MAX_ERROR_TEXT, HandlerFailed, InvalidRequest, describe
 from coterie.actors.handler_messages import (
     ALL_TOPICS,
@@ -420,6 +420,8 @@ class HandlerActor(Actor[Any]):
                     done += 1
                     if self.__finishes or told.expects_refusal or time.monotonic() >= until:
                         return Delivered(done)
+        except FreeAttempt:  # The node offers the record again.
+            return Delivered(done)
         except BaseException as error:  # noqa: BLE001
             # Application code may raise anything. The sender logs the error and retries.
             # A group of errors can't travel to a node in another process, so its first error stands for a deliberate one.

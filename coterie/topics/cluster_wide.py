@@ -22,7 +22,6 @@ from coterie.actors.handler_messages import Deliver, Delivered, GetTurn
 from coterie.actors.host_process import forks
 from coterie.actors.messages import DeadLetter
 from coterie.proto.packing import pack
-from coterie.sdk.calls.interruptions import LoopEnded
 from coterie.sdk.link import Link
 from coterie.sdk.shared.keeper import Confirm, LeaveLock, Locks, Take, TaskLock
 from coterie.state.codec import decode_result
@@ -138,7 +137,7 @@ class TurnHandler(HandlerActor):
                 item.lost.set()
                 raise item.error()
             self._stored[message.topic] = message.first_seq + result.count
-        if isinstance(result.error, (_TurnOver, LoopEnded)) or item.lost.is_set():  # an error may be the cancellation, so it must not count
+        if isinstance(result.error, _TurnOver) or item.lost.is_set():  # an error may be the cancellation, so it must not count
             item.lost.set()
             raise item.error()
         return result

@@ -4,6 +4,8 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Final
 
+from coterie.actors.deliberate import FreeAttempt
+
 # This variable is true inside an `async` function that coterie calls. The asyncio tasks that the function creates inherit it.
 OURS: Final = ContextVar("coterie_function", default=False)
 
@@ -11,7 +13,7 @@ OURS: Final = ContextVar("coterie_function", default=False)
 Began = Callable[[Callable[[], object]], object]
 
 
-class LoopEnded(RuntimeError):
+class LoopEnded(FreeAttempt):
     """The fault is not the function's, so its attempt is free."""
 
     def __init__(self) -> None:

@@ -94,3 +94,49 @@ def test_the_program_ends_and_no_message_fails(cluster, settings, tmp_path, kind
         assert [each.failed for each in status.tasks if each.name == name] == [0]
     else:
         assert [(each.waiting, each.failed_calls, each.last_error) for each in status.actors if each.name == name] == [(1, 0, "")]
+
+
+TOPIC_SCRIPT = """
+import asyncio, signal, sys
+from coterie import AsyncCluster, Record
+
+each, settings = sys.argv[1], eval(sys.argv[2])
+cluster = AsyncCluster(**settings)
+attempts = []
+
+@cluster.on(f"exits.{each}", each=each, name=f"exits-{each}")
+async def handle(data, record: Record):
+    attempts.append(record.attempt)
+    if len(attempts) == 1:
+        signal.raise_signal(signal.SIGTERM)
+        await asyncio.Event().wait()
+
+async def main():
+    await cluster.start()
+    await cluster.publish(f"exits.{each}", b"1")
+    await asyncio.Event().wait()
+
+async def after_the_exit():
+    while len(attempts) < 2:
+        await asyncio.sleep(0.01)
+    await cluster.stop()
+
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))
+try:
+    asyncio.run(main())
+except SystemExit as error:
+    asyncio.run(after_the_exit())
+    print("exit", error.code, "attempts", attempts)
+"""
+
+
+@pytest.mark.parametrize("each", ["node", "cluster"])
+def test_the_exit_costs_a_topic_function_no_attempt(cluster, settings, tmp_path, each):
+    (tmp_path / "script.py").write_text(TOPIC_SCRIPT)
+    script = Program(sys.executable, str(tmp_path / "script.py"), each, repr(settings))
+    try:
+        script.wait_line("attempts", TIMEOUT)
+        assert "exit 7 attempts [1, 1]" in script.text
+        assert script.process.wait(TIMEOUT) == 0, script.text
+    finally:
+        script.kill()
