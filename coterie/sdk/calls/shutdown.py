@@ -30,7 +30,6 @@ from coterie.actors.runtime import run_in_thread
 from coterie.actors.runtime.futures import LightFuture
 from coterie.sdk.actor_call import CURRENT_CALL
 from coterie.sdk.calls.interruptions import OURS
-from coterie.sdk.calls.run import CURRENT
 from coterie.sdk.link import ending, masters
 
 JOIN_PATIENCE: Final = 5.0  # The hand-over waits this many seconds for the threads that Python joins, which may be working for a function.
@@ -262,7 +261,9 @@ def may_hold_server() -> bool:
 
 
 def _is_in_function() -> bool:
-    return OURS.get() or any(each is not None for each in (CURRENT.get(None), CURRENT_CALL.get(), sender.current.get()))
+    runs = sys.modules.get("coterie.sdk.calls.run")  # A service without tasks and jobs must not load this module.
+    run = variable.get(None) if (variable := getattr(runs, "CURRENT", None)) is not None else None
+    return OURS.get() or any(each is not None for each in (run, CURRENT_CALL.get(), sender.current.get()))
 
 
 def end_with_server[E: Endless](stream: E, actor: str = "", is_wait: bool = False) -> E:
