@@ -124,6 +124,11 @@ def own_thread(name: str, work: Callable[[], object], daemon: bool = True) -> th
     return threading.Thread(target=run, name=name, daemon=daemon)
 
 
+def in_own_greenlet() -> bool:
+    """Return whether the caller runs in a green thread from `own_thread`."""
+    return bool(_greenlets) and green.current() in _greenlets
+
+
 def end_if_inherited() -> None:
     """Raise GreenletExit if this green thread belongs to a parent process.
 

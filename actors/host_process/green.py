@@ -73,12 +73,20 @@ def current() -> Any:
     return sys.modules["greenlet"].getcurrent()
 
 
-def kill(greenlet: Any) -> None:
-    """Raise GreenletExit in a greenlet, when the current one waits for the next time."""
+def kill(greenlet: Any, *error: BaseException) -> None:
+    """Raise GreenletExit or `error` in a greenlet, when the current one next waits."""
     if patcher() == "gevent":
-        sys.modules["gevent"].get_hub().loop.run_callback(greenlet.throw)
+        sys.modules["gevent"].get_hub().loop.run_callback(greenlet.throw, *error)
     else:
-        sys.modules["eventlet.hubs"].get_hub().schedule_call_global(0, greenlet.throw)
+        sys.modules["eventlet.hubs"].get_hub().schedule_call_global(0, greenlet.throw, *error)
+
+
+def raise_in_main(error: BaseException) -> None:
+    """Raise an error in the main greenlet, when the current one next waits."""
+    main = current()
+    while main.parent is not None:
+        main = main.parent
+    kill(main, error)
 
 
 def may_end(thread: threading.Thread) -> None:

@@ -19,6 +19,7 @@ from types import FrameType
 from typing import Any, Final
 
 from coterie.sdk.calls.interruptions import OURS
+from coterie.sdk.calls.signals import SIGNALS, WrappedHandler
 
 # A function that blocks the event loop is interrupted after this many seconds.
 PATIENCE: Final = 1.0
@@ -26,30 +27,19 @@ PATIENCE: Final = 1.0
 AFTERMATH: Final = 2.0
 # Besides at the start of each call, we look for new handlers at this interval, in seconds.
 HANDLER_CHECK: Final = 0.25
-_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGALRM, signal.SIGUSR1, signal.SIGUSR2)
 # These modules' handlers only wake their event loop.
 _LOOPS: Final = ("asyncio.unix_events", "uvloop.loop")
 
 
-class _Handler:
-    """Calls a handler of the application, and looks like it to those who inspect it."""
+class _Handler(WrappedHandler):
+    """Lets the event loop raise the exit of a handler."""
 
     depth = 0  # This many handlers are running, each inside the one before.
 
     def __init__(self, handler: Callable[[int, FrameType | None], object], guard: ExitGuard) -> None:
-        functools.update_wrapper(self, handler, updated=())
-        self.handler = handler
+        super().__init__(handler)
         self.guard = guard
         self.is_repeated = False  # This flag is true if the next signal comes from `ExitGuard._insist`.
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(object.__getattribute__(self, "handler"), name)
-
-    def __eq__(self, other: object) -> bool:
-        return other is self or self.handler == other
-
-    def __hash__(self) -> int:
-        return hash(self.handler)
 
     def is_set_for(self, number: int) -> bool:
         return signal.getsignal(number) is self
@@ -99,7 +89,7 @@ class ExitGuard:
 
     def wrap_handlers(self) -> None:
         """Wrap the handlers that the application has set meanwhile."""
-        for number in _SIGNALS:
+        for number in SIGNALS:
             handler = signal.getsignal(number)
             if isinstance(handler, _Handler):
                 handler.guard = self
@@ -116,7 +106,7 @@ class ExitGuard:
             return
         self._timer.cancel()
         self._timer = None
-        for number in _SIGNALS:
+        for number in SIGNALS:
             if isinstance(handler := signal.getsignal(number), _Handler) and handler.guard is self and self._exit is None:
                 signal.signal(number, handler.unwrapped())
 

@@ -14,8 +14,10 @@ from typing import TYPE_CHECKING
 
 from coterie.actors import pending_publishes as told
 from coterie.actors import sender
+from coterie.actors.host_process import green
 from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.orm.databases import FreshConnections, like_a_request
+from coterie.sdk.calls import green_exits
 from coterie.sdk.calls.interruptions import Began
 
 if TYPE_CHECKING:
@@ -53,6 +55,9 @@ class EventLoop:
             self._runner.end_thread()
 
     def wait_until_open(self) -> None:
+        """Call this before each call of a function."""
+        if green.patcher():
+            green_exits.wrap_handlers()
         if not self._open.is_set():  # `wait` takes a lock, which a fork at that moment would leave locked in the child.
             self._open.wait()
 

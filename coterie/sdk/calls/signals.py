@@ -6,12 +6,34 @@ systemd and Heroku signal all processes of a service at once. So a task may fail
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import resource
 import signal
-from typing import Final
+from collections.abc import Callable
+from types import FrameType
+from typing import Any, Final
 
 SIGNAL_PATIENCE: Final = 1.0  # After a subprocess has ended, a failed function waits this many seconds for this process's own stop signal.
+# The handlers of these signals may end the program.
+SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGALRM, signal.SIGUSR1, signal.SIGUSR2)
+
+
+class WrappedHandler:
+    """Holds a handler of the application, and looks like it to those who inspect it."""
+
+    def __init__(self, handler: Callable[[int, FrameType | None], object]) -> None:
+        functools.update_wrapper(self, handler, updated=())  # type: ignore[arg-type]
+        self.handler = handler
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "handler"), name)
+
+    def __eq__(self, other: object) -> bool:
+        return other is self or self.handler == other
+
+    def __hash__(self) -> int:
+        return hash(self.handler)
 
 
 def subprocess_usage() -> object:

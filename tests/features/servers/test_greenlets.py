@@ -386,3 +386,29 @@ for _ in range(2):
 
 def test_patching_while_threads_of_a_cluster_run_logs_the_remedy_once(tmp_path):
     assert output_of(tmp_path, PATCH + RUNNING, "gevent").count("start the cluster after patching") == 1
+
+
+EXIT_IN_A_TASK = """
+patch()
+from coterie import Cluster
+
+cluster, steps = Cluster(SETTINGS, data_dir="data"), []
+
+@cluster.task(name="compute", retries=0)
+def compute():
+    signal.raise_signal(signal.SIGTERM)
+    steps.append("finished")
+
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))
+with cluster:
+    try:
+        compute.enqueue().result(60)
+        threading.Event().wait()
+    except SystemExit as error:
+        print(error.code, steps)
+"""
+
+
+@pytest.mark.parametrize("library", ["gevent", pytest.param("eventlet", marks=pytest.mark.long)])
+def test_the_exit_of_a_signals_handler_ends_the_program_and_not_a_task(tmp_path, library):
+    assert output_of(tmp_path, PATCH + EXIT_IN_A_TASK, library) == "7 ['finished']\n"

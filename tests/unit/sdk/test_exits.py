@@ -9,6 +9,7 @@ import pytest
 from coterie.sdk.calls import exits
 from coterie.sdk.calls.coroutines import CoroutineRunner
 from coterie.sdk.calls.interruptions import LoopEnded
+from coterie.sdk.calls.signals import SIGNALS
 
 NUMBER = signal.SIGUSR2
 
@@ -20,8 +21,8 @@ def leave(*_):
 @pytest.fixture(autouse=True)
 def handler(monkeypatch):
     monkeypatch.setattr(exits, "_guard", None)
-    monkeypatch.setattr(exits, "PATIENCE", 3600)  # No signal is repeated while pytest runs other tests.
-    before = {number: signal.getsignal(number) for number in exits._SIGNALS}
+    monkeypatch.setattr(exits.ExitGuard, "_insist", lambda *_: None)  # No signal is repeated while pytest runs other tests.
+    before = {number: signal.getsignal(number) for number in SIGNALS}
     signal.signal(NUMBER, leave)
     yield
     for number, earlier in before.items():
