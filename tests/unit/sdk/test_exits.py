@@ -148,3 +148,30 @@ def test_ctrl_c_is_as_before_after_a_loop_that_has_cut_off_a_call():
 
     asyncio.run(main())
     assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
+
+
+def test_no_call_begins_while_the_program_cleans_up_after_an_exit(monkeypatch):
+    monkeypatch.setattr(exits, "PATIENCE", 0)
+    monkeypatch.setattr(exits, "AFTERMATH", 3600)
+    calls, begun = [], []
+
+    async def function():
+        begun.append(True)
+        signal.raise_signal(NUMBER)
+        await asyncio.Event().wait()
+
+    async def main():
+        runner = CoroutineRunner()
+        runner.use_running()
+        runner.start(function, lambda cancel: None)
+        try:
+            await asyncio.Event().wait()
+        finally:
+            ended = asyncio.Event()
+            calls.append(runner.start(function, lambda cancel: None))
+            calls[0].ended.add_done_callback(lambda _: ended.set())
+            await ended.wait()
+
+    with pytest.raises(SystemExit, match="7"):
+        asyncio.run(main())
+    assert (begun, type(calls[0].ended.exception(0))) == ([True], LoopEnded)
