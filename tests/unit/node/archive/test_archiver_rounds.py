@@ -586,6 +586,30 @@ def test_a_base_that_does_not_fit_leaves_its_room_to_the_entries(node, full_disk
     assert (len(node.store.having("/bases/")), node.status.why) == (2, "")
 
 
+@pytest.mark.parametrize(("slow", "leads_again"), [("/bases", True), ("/parts/", True), ("/parts/", False)])
+def test_a_slow_listing_deletes_no_base_that_another_leader_has_completed(node, monkeypatch, slow, leads_again):
+    node.start()
+    manifest = {name: node.store.pop(name) for name in node.store.having("/bases/")}
+    parts = node.store.having("/parts/")
+    list_names = node.store.names
+
+    def list_slowly(folder):
+        names = list_names(folder)
+        if slow in folder and any(verb == "folders" and name.endswith("/parts.") for _, verb, name in node.store.requests):
+            monkeypatch.setattr(node.store, "names", list_names)
+            node.leads, node.term = leads_again, 3
+            node.append()
+            node.store.update(manifest)
+            node.turns.sleep(2)
+        return names
+
+    node.store.requests.clear()
+    monkeypatch.setattr(node.store, "names", list_slowly)
+    node.run(20)
+    assert node.term == 3
+    assert set(parts) <= set(node.store)
+
+
 def test_a_full_archive_keeps_the_parts_of_a_base_without_which_it_is_useless(node):
     node.data = noise(300_000)
     node.store.room = 200_000
