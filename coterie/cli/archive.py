@@ -193,11 +193,11 @@ def list_lineages(url: str, output: str | None) -> None:
 def delete_lineage(url: str, name: str, force: bool, output: str | None) -> None:
     """Delete a lineage for good."""
     from coterie.node.archive.lineage import iso
-    from coterie.node.archive.reading import extent_of
 
     with _as_command_errors():
-        store = _open(url, name).store
-        latest = extent_of(store, name).latest
+        lineage = _open(url, name)
+        store = lineage.store
+        latest = lineage.newest_time()
         if not force and latest > 1000 * (time.time() - IN_USE):
             raise CommandError(
                 f"the lineage {name} has grown at {iso(latest)}, so its cluster may be running; to delete it, give --force", REFUSED

@@ -142,6 +142,15 @@ class Lineage:
     def parts_folder(self, base: BaseName) -> str:
         return f"{self.name}/parts/{base.last:020}-{base.time}"
 
+    def newest_time(self) -> int:
+        """Return the latest time in the names of segments and bases, or 0.
+
+        Unfinished bases count too.
+        """
+        folders = (re.fullmatch(r"\d{20}-(\d+)", folder) for folder in self.store.folders(f"{self.name}/parts"))
+        times = [int(found[1]) for found in folders if found]
+        return max([0, *times, *(base.time for base in self.bases()), *(segment.time for segment in self.last_segments())])
+
     def leading_parts(self, base: BaseName) -> dict[str, int]:
         """Return the parts from a base's start to its first hole, each with its end."""
         found = filter(None, map(_PART.fullmatch, self.store.names(self.parts_folder(base))))
