@@ -19,12 +19,13 @@ from coterie.cli import key_files
 from coterie.cli.answers import print_answer
 from coterie.cli.choice import Choice, NoNode
 from coterie.cli.client import Target
-from coterie.cli.cluster import fetch_figures, fetch_status, old_voter, refusal
+from coterie.cli.cluster import fetch_figures, old_voter, refusal
 from coterie.cli.data import MAX_INPUT
 from coterie.cli.flags import OUTPUT, examples, flag, target_options
 from coterie.cli.maintenance import BUFFER_DIR
 from coterie.cli.output import REFUSED, CommandError, Document, NoAnswer, as_table, print_bytes, print_note, print_result
 from coterie.cli.progress import Progress
+from coterie.cli.status_request import fetch_status
 from coterie.transport.escaping import as_argument
 from coterie.transport.state_json import state_as_json, state_from_json
 

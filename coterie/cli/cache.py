@@ -6,9 +6,10 @@ import click
 
 from coterie.cli.answers import print_answer
 from coterie.cli.client import Target
-from coterie.cli.cluster import fetch_status, refusal
+from coterie.cli.cluster import refusal
 from coterie.cli.flags import OUTPUT, examples, target_options
 from coterie.cli.output import REFUSED, CommandError, Document, print_result
+from coterie.cli.status_request import fetch_status
 
 
 @click.group(

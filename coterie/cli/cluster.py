@@ -17,7 +17,7 @@ from coterie import __version__
 from coterie.cli.addresses import Address, format_address
 from coterie.cli.answers import print_answer
 from coterie.cli.choice import Choice, NoNode
-from coterie.cli.client import StreamedAnswer, Target, exchange, parse_duration, parse_object, request, stream
+from coterie.cli.client import StreamedAnswer, Target, exchange, parse_duration, parse_object, stream
 from coterie.cli.flags import ID, OUTPUT, Size, combine, command, examples, flag, target_options
 from coterie.cli.output import (
     FAILED,
@@ -38,6 +38,7 @@ from coterie.cli.output import (
     status_code,
     warnings_in,
 )
+from coterie.cli.status_request import fetch_status
 from coterie.proto import warning_kinds
 from coterie.proto.formats import OLDEST_PEER
 from coterie.proto.versions import release_of, unsupported
@@ -191,25 +192,6 @@ def _live_table(view: str) -> Iterator[Callable[[Document], None]]:
             live.update(Group(Text(time.strftime("%H:%M:%S"), "dim"), table), refresh=True)
 
         yield draw
-
-
-def fetch_status(target: Target) -> Document:
-    """Fetch the status, as GET /status returns it. Raises CommandError, NoAnswer."""
-
-    def ask(addr: Address) -> Document:
-        if target.grpc:
-            from coterie.cli import grpc
-
-            return grpc.status(target, addr)
-        document = request(target, addr, "GET", "/status")
-        if not isinstance(document.get("Healthy"), bool):
-            raise NoAnswer(
-                f"{format_address(addr)}: {document.get('error') or 'the answer is not a status; check that this is a management address'}",
-                sent=True,
-            )
-        return document
-
-    return target.first_answer(ask, repeatable=True)
 
 
 def old_voter(status: Document) -> str:

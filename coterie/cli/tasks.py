@@ -9,10 +9,11 @@ import click
 
 from coterie.cli.answers import print_answer
 from coterie.cli.client import Target
-from coterie.cli.cluster import fetch_status, refusal
+from coterie.cli.cluster import refusal
 from coterie.cli.flags import OUTPUT, combine, examples, flag, target_options
 from coterie.cli.output import REFUSED, CommandError, Document, is_celery, print_result, warnings_in
 from coterie.cli.progress import Progress
+from coterie.cli.status_request import fetch_status
 from coterie.proto import warning_kinds
 
 STATES: Final = ("delayed", "waiting", "running", "succeeded", "failed", "cancelled")

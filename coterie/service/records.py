@@ -16,7 +16,6 @@ from coterie.actors.errors import InvalidRequest, PayloadTooLarge
 from coterie.actors.host_process.imports import IMPORTING
 from coterie.actors.messages import Publish, PublishMany
 from coterie.actors.messages.fields import is_one_record
-from coterie.actors.replication.publish_checks import check_acks, check_records, check_topic, enriched
 from coterie.sdk.record_ids import with_digest
 from coterie.sdk.shared.number_checks import UNNUMBERED, Numbers
 from coterie.service.functions import Functions
@@ -78,6 +77,9 @@ def is_doubtful(message: Publish | PublishMany, max_payload: int) -> bool:
 
     Only the node can decide, since its `max_payload` may differ from that of this process.
     """
+    with IMPORTING:
+        from coterie.actors.replication.publish_checks import check_acks, check_records, check_topic, enriched
+
     try:
         check_topic(message.topic)
         check_acks(message.acks)
