@@ -1,6 +1,7 @@
 """The examples of the previous release run with the current code.
 
-Two need an upgrade step. The chat gave `self.token` to a step, and the tutorial repeated the id of a task with other arguments.
+Four need an upgrade step. The chat gave `self.token` to a step, and the tutorial repeated the id of a task with other arguments.
+Two start a node without a data directory.
 """
 
 from __future__ import annotations
@@ -28,7 +29,10 @@ pytestmark = [pytest.mark.long, pytest.mark.integration]
 COMMIT = COMMITS[PREVIOUS]
 SUBSCRIPTIONS = ("test_app", "bank", "models", "settings", "tasks", "views", "wsgi", "migrations/0001_initial")
 TIMEOUT = 120.0
+IN_MEMORY = [(b"node_id=options.id,", b"node_id=options.id, in_memory=True,")]
 UPGRADE_STEPS = {
+    "examples/kv.py": IN_MEMORY,
+    "examples/leader_job.py": IN_MEMORY,
     "examples/chat/agent.py": [
         (b"Draft(self.token, ", b"Draft(0, "),
         (b"replace(draft, exchange=exchange)", b"replace(draft, exchange=exchange, token=self.token)"),
