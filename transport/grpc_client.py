@@ -285,7 +285,9 @@ class ChannelPool:
         report(answer)
 
     def _refuse(self, refusal: str) -> _Channel:
-        return _Channel(grpc.insecure_channel(_NOWHERE, options=OPTIONS), self._clock(), self._tls.state if self._tls else None, refusal=refusal)
+        return _Channel(
+            grpc.insecure_channel(_NOWHERE, options=OPTIONS), self._clock(), self._tls.state if self._tls else None, refusal=refusal
+        )
 
     def _open(self, address: str, node_id: str) -> _Channel:
         if self._tls is None:
