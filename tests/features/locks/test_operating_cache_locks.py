@@ -23,7 +23,8 @@ def test_locks_shows_the_timeout_and_restore_lists_the_lock(tmp_path: Path) -> N
     backup = tmp_path / "backup"
     addresses = {name: free_address() for name in ("raft_addr", "mem_bind", "mgmt_addr", "grpc_addr")}
     with Cluster(node_id="n1", bootstrap=True, data_dir=str(tmp_path / "old"), **addresses) as old, old.lock("plain"):
-        old.ref.ask(request(AcquireTimed("cache/a b", "n1", old.ref.process, 99, TIMED_TTL, False, 0, 3600.0)))
+        # The holder is another process, since this one would release a lock that it doesn't know.
+        old.ref.ask(request(AcquireTimed("cache/a b", "n1", "another", 99, TIMED_TTL, False, 0, 3600.0)))
         where = ("--addr", old.config.mgmt_addr)
         timed, plain = json.loads(output("locks", *where))["locks"]
         assert (timed["timeout"], plain["timeout"]) == (3600, None)
