@@ -9,6 +9,7 @@ import os
 import shutil
 import signal
 import subprocess
+import sys
 from pathlib import Path
 from typing import Final
 
@@ -17,6 +18,7 @@ from tests.support.waiting import eventually
 
 BOOT_TIMEOUT: Final = 60.0
 SOURCE: Final = "/srv/coterie"  # a copy of the repository on the machine
+PYTHON: Final = "/opt/python"  # The machine has our own Python here, since that of its system may be too old.
 # All files that the container writes are in memory and disappear with its mounts.
 BOOT: Final = f"""
 top=$1 repository=$2 wheels=$3
@@ -28,7 +30,7 @@ exec systemd-nspawn --quiet --directory="$top/root" --overlay="$repository:$top/
   --private-network --register=no --link-journal=no --settings=no --console=pipe --resolv-conf=off "$@" -- systemd.unit=basic.target
 """
 ENVIRONMENT: Final = {
-    "PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
+    "PATH": f"{PYTHON}/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
     "HOME": "/root",
     "LANG": "C.UTF-8",
     "PIP_NO_INDEX": "1",
@@ -46,7 +48,7 @@ def missing_requirement() -> str:
 
 def download_wheels(folder: Path, *requirements: str) -> Path:
     """Return a directory with the packages that coterie and `requirements` need."""
-    subprocess.run(["/usr/bin/python3", "-m", "venv", folder / "python"], check=True)
+    subprocess.run([sys.executable, "-m", "venv", folder / "python"], check=True)
     download = [folder / "python/bin/pip", "download", "--quiet", "--dest", folder / "wheels"]
     subprocess.run([*download, ROOT, "setuptools>=77", *requirements], check=True)
     return folder / "wheels"
@@ -68,6 +70,7 @@ class Booted:
         console = self._top.with_suffix(".log")
         # without systemd on the host, nothing could create a scope
         options = [] if Path("/run/systemd/system").exists() else ["--keep-unit"]
+        options.append(f"--bind-ro={sys.base_prefix}:{PYTHON}")
         command = ["unshare", "--mount", "--propagation", "private", "sh", "-ec", BOOT, "boot"]
         with console.open("wb") as log:
             self._nspawn = subprocess.Popen(

@@ -83,7 +83,7 @@ class Site:
         (settings,) = [block.text for block in page if '"DATA_DIR"' in block.text]
         (setup,) = [block for block in page if "enable --now shop-node" in block.text]
         self.run("useradd --system --create-home shop && mkdir -p /srv/shop/shipped /srv/shop/held")
-        self.run(f"/usr/bin/python3 -m venv /srv/shop/.venv && /srv/shop/.venv/bin/pip install --quiet . {' '.join(PACKAGES)}", 300)
+        self.run(f"python3 -m venv /srv/shop/.venv && /srv/shop/.venv/bin/pip install --quiet . {' '.join(PACKAGES)}", 300)
         self.run("cd /srv/shop && .venv/bin/django-admin startproject mysite .")
         for name, text in {"settings": SETTINGS + settings, "celery": CELERY, "urls": URLS}.items():
             self.run(f"printf %s {shlex.quote(text)} >> /srv/shop/mysite/{name}.py")
