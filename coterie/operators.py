@@ -153,7 +153,14 @@ class ActorOperator(_Operator):
         return self._run(actor_calls.waits(_key(key), after, limit))
 
     def signal(
-        self, name: str, value: object, *, key: Key | None = None, message_id: str | UUID | None = None, message: str | None = None
+        self,
+        name: str,
+        value: object,
+        *,
+        key: Key | None = None,
+        message_id: str | UUID | None = None,
+        message: str | None = None,
+        id: str | UUID = "",  # noqa: A002
     ) -> Document:
         """Give a JSON value to a message's `wait_for`. A repeat is safe.
 
@@ -162,8 +169,9 @@ class ActorOperator(_Operator):
         Args:
             message_id: The id with which it was sent.
             message: Or else its id from `waits` or `show`.
+            id: Stands for this value among those of its name.
         """
-        return self._run(actor_calls.signal(name, _signal_value(value), _key(key), as_id(message_id), message))
+        return self._run(actor_calls.signal(name, _signal_value(value), _key(key), as_id(message_id), message, as_id(id)))
 
     def paths(self, *, key: Key | None = None, limit: int = 20) -> Document:
         """Return the strict messages that fail with `PathChanged`, in groups.
@@ -341,10 +349,17 @@ class AsyncActorOperator(_Operator):
         return await self._run(actor_calls.waits(_key(key), after, limit))
 
     async def signal(
-        self, name: str, value: object, *, key: Key | None = None, message_id: str | UUID | None = None, message: str | None = None
+        self,
+        name: str,
+        value: object,
+        *,
+        key: Key | None = None,
+        message_id: str | UUID | None = None,
+        message: str | None = None,
+        id: str | UUID = "",  # noqa: A002
     ) -> Document:
         """Give a JSON value to a message's `wait_for`. A repeat is safe."""
-        return await self._run(actor_calls.signal(name, _signal_value(value), _key(key), as_id(message_id), message))
+        return await self._run(actor_calls.signal(name, _signal_value(value), _key(key), as_id(message_id), message, as_id(id)))
 
     async def paths(self, *, key: Key | None = None, limit: int = 20) -> Document:
         """Return the strict messages that fail with `PathChanged`, in groups."""

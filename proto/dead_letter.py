@@ -19,6 +19,8 @@ REQUEUED: Final = "dead-letter-requeued"  # header of a record that was publishe
 FOR_HANDLER: Final = "dead-letter-handler"
 # Header of a requeued record, and of its letter: the seq that the record had at first. Its calls with ids name that one as their sender.
 FIRST_SEQ: Final = "dead-letter-first-seq"
+# From format 15 on, the letter of a message with a `message_id` has its ticket here in hex, and so does the requeued message.
+FIRST_TICKET: Final = "dead-letter-first-ticket"
 # Takes the place of an erased letter, or of a record lost to a damaged disk. Its handler doesn't exist, so all others skip it.
 LOST_RECORD: Final[Record] = [b"", None, {REQUEUED: "0", FOR_HANDLER: "coterie.lost"}]
 

@@ -559,16 +559,25 @@ def list_waits(target: Target, name: str, key: str | None, after: str | None, li
 @KEY
 @flag("message-id", "The message_id with which it was sent.", variable=False, metavar="TEXT")
 @flag("message", "Or else its id from `waits` or `show`.", variable=False, metavar="ID")
+@flag("signal-id", "The id of this value. Each further value of a signal needs its own.", variable=False, metavar="TEXT")
 @target_options("15s")
 @OUTPUT
 def send_signal(
-    target: Target, name: str, signal: str, value: str, key: str | None, message_id: str | None, message: str | None, output: str | None
+    target: Target,
+    name: str,
+    signal: str,
+    value: str,
+    key: str | None,
+    message_id: str | None,
+    message: str | None,
+    signal_id: str | None,
+    output: str | None,
 ) -> None:
     """Give a value to the wait_for of a message.
 
     SIGNAL is the name that the code gives to self.node.wait_for. VALUE is JSON. A repeat is safe.
-    It replaces a value that doesn't fit its type.
-    Exit code 1: the signal has another value, it is too late, or the message is unknown.
+    It replaces a value with the same id that doesn't fit its type.
+    Exit code 1: the id has another value, it is too late, or the message is unknown.
     """
     from coterie.node.operations import actor_calls
     from coterie.transport.json_text import compact_json
@@ -579,10 +588,10 @@ def send_signal(
         data = compact_json(value.encode())
     except ValueError as error:
         raise click.UsageError(f"the value is not JSON: {error}; give a value such as true, 7 or '\"text\"'") from None
-    answer = _run(target, name, actor_calls.signal(signal, data, key, message_id, message))
+    answer = _run(target, name, actor_calls.signal(signal, data, key, message_id, message, signal_id))
     outcomes = {
         "stored": "the signal is stored",
-        "conflict": "the message already has another value of this signal; only a value that doesn't fit its type can be replaced",
+        "conflict": "the message already has another value of this signal with that id; send a further value with its own --signal-id",
         "too_late": "it is too late, since the message has ended",
         "unknown": "the message is unknown",
     }

@@ -636,13 +636,13 @@ def _request(message: StateCommand, reply: LightFuture) -> Request:
 
 
 def _without_digest(op: str, data: bytes) -> tuple[str, bytes]:
-    """Return a signal in the form of format 14."""
+    """Return a signal in the form of format 14, unless it has an id."""
     try:
         command = decode(op, data)
     except InvalidRequest, UnknownCommand:
         return op, data
     assert isinstance(command, SignalMessage)
-    return encode(command._replace(digest=b""))
+    return (op, data) if command.id else encode(command._replace(digest=b""))
 
 
 def _format_needed(request: Request) -> int:

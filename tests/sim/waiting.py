@@ -43,9 +43,9 @@ class Stored(NamedTuple):
     value: int | str
 
 
-def signal_for(party: Party, ticket: bytes, name: str, value: int | str) -> SignalMessage:
+def signal_for(party: Party, ticket: bytes, name: str, value: int | str, signal_id: str = "") -> SignalMessage:
     data = json.dumps(value).encode()
-    return SignalMessage(*party, name, data, ticket=ticket, digest=call_digest(data))
+    return SignalMessage(*party, name, data, ticket=ticket, digest=call_digest(data), id=signal_id)
 
 
 def take_signal(signals: list[Stored], signal: Stored, answer: str, drops_unfit: bool) -> bool:

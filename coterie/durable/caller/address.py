@@ -182,10 +182,10 @@ class _Address(Generic[M_contra, R_co, S_co, A_co]):
     def _cancel_command(self, message_id: str | UUID | None) -> CancelMessage:
         return CancelMessage(self.name, self.key, self._ticket_to_cancel(message_id))
 
-    def _signal_command(self, name: str, value: object, message_id: str | UUID | None) -> SignalMessage:
+    def _signal_command(self, name: str, value: object, message_id: str | UUID | None, signal_id: str | UUID) -> SignalMessage:
         ticket = ticket_for("signal", self.name, self.key, self._message_id if message_id is None else message_id)
-        data, cls, digest = encode_signal(name, value)
-        return SignalMessage(self.name, self.key, name, data, cls, ticket, digest=digest)
+        signal = encode_signal(name, value, signal_id)
+        return SignalMessage(self.name, self.key, name, signal.data, signal.cls, ticket, digest=signal.digest, id=signal.id)
 
     def _searching(self, command: CancelMessage | SignalMessage, found: list[str], own: Numbers = UNNUMBERED) -> deferred.Steps:
         """Cancel or signal a message, and add the answer to a list."""
@@ -198,7 +198,7 @@ class _Address(Generic[M_contra, R_co, S_co, A_co]):
         while not found:
             applied = link.ask(request(command, self._timeout), block=False)
             yield _ended(applied)
-            if isinstance(applied.error, VersionMismatch) and isinstance(command, SignalMessage) and command.digest:
+            if isinstance(applied.error, VersionMismatch) and isinstance(command, SignalMessage) and command.digest and not command.id:
                 command = command._replace(digest=b"")  # A node of 0.11.0 compares only the encodings of values.
                 continue
             match decode_result(applied.get().result):
@@ -400,15 +400,17 @@ class ActorAddress(_Address[M_contra, R_co, S_co, A_co]):
         deferred.run(self._searching(self._cancel_command(message_id), found))
         return CancelOutcome(found[0])
 
-    def signal(self, name: str, value: object, *, message_id: str | UUID | None = None) -> SignalOutcome:
+    def signal(self, name: str, value: object, *, message_id: str | UUID | None = None, id: str | UUID = "") -> SignalOutcome:  # noqa: A002
         """Give a value to a message's `wait_for`, and return when a quorum has it.
 
-        The signal may come before that wait, and stays until the message ends. A repeat is safe, and another value answers "conflict",
-        unless it replaces one that doesn't fit. This call waits neither for the method nor for the mailbox, and needs no running instance.
+        The value joins the queue of its name, so it may come before that wait.
+        This call waits neither for the method nor for the mailbox, and needs no running instance.
 
         Args:
             value: Anything that a message could be, except None, with up to 64 KiB.
             message_id: The id with which the message was sent. The default is that of `using`.
+            id: Stands for one value of this name until the message ends. A repeat is safe, and another value answers "conflict",
+                unless it replaces one that doesn't fit. So give each further value its own id.
 
         Raises:
             InvalidRequest: The actor is unknown or can't wait, or the message has reached its limit of signals.
@@ -416,7 +418,7 @@ class ActorAddress(_Address[M_contra, R_co, S_co, A_co]):
             Indeterminate: The signal may be stored. Repeat the call.
         """
         found: list[str] = []
-        deferred.run(self._searching(self._signal_command(name, value, message_id), found, numbers.of_signal(self.name, value)))
+        deferred.run(self._searching(self._signal_command(name, value, message_id, id), found, numbers.of_signal(self.name, value)))
         return SignalOutcome(found[0])
 
     def waiting_for(self, *, message_id: str | UUID | None = None) -> list[CallWait]:
@@ -538,10 +540,10 @@ class AsyncActorAddress(_Address[M_contra, R_co, S_co, A_co]):
         await deferred.arun(self._searching(self._cancel_command(message_id), found))
         return CancelOutcome(found[0])
 
-    async def signal(self, name: str, value: object, *, message_id: str | UUID | None = None) -> SignalOutcome:
+    async def signal(self, name: str, value: object, *, message_id: str | UUID | None = None, id: str | UUID = "") -> SignalOutcome:  # noqa: A002
         """Give a value to a message's `wait_for`. See `ActorAddress.signal`."""
         found: list[str] = []
-        await deferred.arun(self._searching(self._signal_command(name, value, message_id), found, numbers.of_signal(self.name, value)))
+        await deferred.arun(self._searching(self._signal_command(name, value, message_id, id), found, numbers.of_signal(self.name, value)))
         return SignalOutcome(found[0])
 
     async def waiting_for(self, *, message_id: str | UUID | None = None) -> list[CallWait]:

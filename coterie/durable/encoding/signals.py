@@ -25,9 +25,14 @@ class EncodedSignal(NamedTuple):
     data: bytes = b""
     cls: str = ""
     digest: bytes = b""
+    id: str = ""
 
 
-def encode_signal(name: str, value: object) -> EncodedSignal:
+def check_signal_id(given: object) -> str:
+    return "" if isinstance(given, str) and not given else check_name("the id of a signal", as_id(given))
+
+
+def encode_signal(name: str, value: object, signal_id: str | UUID = "") -> EncodedSignal:
     """Raises InvalidRequest or PayloadTooLarge."""
     check_signal_name(name)
     data, headers = encode_message(value)
@@ -37,7 +42,7 @@ def encode_signal(name: str, value: object) -> EncodedSignal:
         raise PayloadTooLarge(
             f"the signal {name!r} has {len(data):,} bytes, and the limit is {MAX_SIGNAL:,}; keep large data in a database, and send its id"
         )
-    return EncodedSignal(data, label_in(headers), call_digest(meaning_of_value(value, data)))
+    return EncodedSignal(data, label_in(headers), call_digest(meaning_of_value(value, data)), check_signal_id(signal_id))
 
 
 def ticket_for(verb: str, actor: str, key: str, message_id: str | UUID | None) -> bytes:

@@ -335,8 +335,9 @@ class _LocalAddress(ActorAddress[M_contra, R_co, S_co]):
         outcome: CancelOutcome = self._actors._do(partial(self._actors._scheduler.cancel, command))
         return outcome
 
-    def signal(self, name: str, value: object, *, message_id: str | UUID | None = None) -> SignalOutcome:
-        outcome: SignalOutcome = self._actors._do(partial(self._actors._scheduler.signal, self._signal_command(name, value, message_id)))
+    def signal(self, name: str, value: object, *, message_id: str | UUID | None = None, id: str | UUID = "") -> SignalOutcome:  # noqa: A002
+        command = self._signal_command(name, value, message_id, id)
+        outcome: SignalOutcome = self._actors._do(partial(self._actors._scheduler.signal, command))
         return outcome
 
     def waiting_for(self, *, message_id: str | UUID | None = None) -> list[CallWait]:

@@ -86,6 +86,9 @@ class Batch(msgspec.Struct, eq=False):
         self.notes().waits = [wait.stored_form for wait in self.begun if isinstance(wait, NodeWaitStart)]
         self.notes().meanings = {asked.id: asked.meaning for asked in asks}
         self.notes().meanings |= {wait.step.id: wait.meaning for wait in self.begun if isinstance(wait, NodeWaitStart) and wait.meaning}
+        self.notes().signal_ids = {
+            each.step.id: each.signal_id for each in self.begun if isinstance(each, NodeWaitStart) and each.signal_id
+        }
         return tuple(asked.ask for asked in asks)
 
 

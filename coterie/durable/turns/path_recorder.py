@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Callable, Container
 from typing import Final
 
+from coterie.durable.turns.cancel_gate import CancelGate
 from coterie.durable.turns.commits import BATCH_BYTES, Batch
 from coterie.state.durable.journal_values import EventKind, Got, Mark, MarkKind, PathEvent, PathNote, Step
 from coterie.state.durable.messages import OVERHEAD, Identity, Output, size_of
@@ -28,7 +29,7 @@ class Recorder:
         is_quick: Whether the attempt gets the outcomes of earlier attempts at once.
 
     Attributes:
-        has_failure: Whether the attempt has stored a failure, which makes `cancel` too late.
+        gate: Knows whether a stored failure makes `cancel` too late.
     """
 
     def __init__(self, batch: Callable[[], Batch], now: Callable[[], float], message: Identity, began: float, is_quick: bool) -> None:
@@ -46,7 +47,7 @@ class Recorder:
         # The results for which the batch has no room yet. Each has a callback for when it has joined a batch.
         self._results: deque[tuple[Step, Output, Callable[[], object]]] = deque()
         self._filled: Batch | None = None  # The latest batch to which a result was added.
-        self.has_failure = False
+        self.gate = CancelGate()
 
     def note(self, event: PathEvent, mark: Mark | None = None, refusal: bytes = b"") -> None:
         """Keep an event until work follows it, with its failure or its refused ask."""
@@ -74,10 +75,12 @@ class Recorder:
         """Let each retry meet a callee's deliberate error, even if no work follows it."""
         self._batch().notes().refusals.append(Got(self._topic, self._seq, [ask], False))
 
-    def note_used(self, wait: bytes, name: str) -> None:
+    def note_used(self, wait: bytes, name: str, may_end_again: bool) -> None:
         """Add to the end of a `wait_for` that the method has got a value that fits."""
         if (event := next((each for each in reversed(self._events) if each.wait == wait), None)) is not None:
             event.label = name if event.kind is EventKind.ENDED else event.label
+        elif may_end_again:  # The work of another thread has stored the end too early. The node takes a value only with this label.
+            self.note_end(wait, label=name)
 
     @property
     def has_events(self) -> bool:
@@ -98,12 +101,22 @@ class Recorder:
         self._marks.clear()
         if self._refusals:  # A final error stays, even if the message is requeued, or another ask is tried again.
             batch.notes().got.append(Got(self._topic, self._seq, self._refusals, True))
+            self.gate.add_failures(*self._refusals)
             self._refusals = []
-            self.has_failure = True
+        self.store_lifts()
+
+    def store_lifts(self) -> None:
+        """Store what `allow_cancel` has lifted, unless it must commit with some events."""
+        if not self._events and (ids := self.gate.take_lifts()) is not None:
+            batch = self._batch()
+            batch.notes().lifted = [each for each in batch.notes().lifted if each[:2] != (self._topic, self._seq)]
+            batch.notes().lifted.append(Got(self._topic, self._seq, ids, False))
+            batch.size += sum(map(len, ids))
 
     def store_mark(self, mark: Mark) -> None:
         self._batch().add_mark(mark)
-        self.has_failure |= mark.outcome is not None
+        if mark.outcome is not None:
+            self.gate.add_failures(mark.id, *([] if mark.ask is None else [mark.wait]))
 
     def store_result(self, step: Step, result: Output, then: Callable[[], object]) -> None:
         """Store a result. `then` runs once no later event can commit before it."""

@@ -18,6 +18,7 @@ from coterie.durable.turns.asks import (
     StepStart,
     Wait,
 )
+from coterie.durable.turns.cancel_gate import CancelGate
 from coterie.durable.turns.commits import Batch
 from coterie.durable.turns.cursor import Cursor
 from coterie.durable.turns.idling import IdleTurn, Idling
@@ -80,6 +81,7 @@ class WaitTable:
         self._message = message
         self._cursor = cursor
         self._recorder = Recorder(turn.batch, self._now, message, began, bool(cursor.path.events) and not cursor.is_paced)
+        self._recorder.gate = CancelGate(cursor.path)
         self.blocks = blocks
 
         self._tracked: dict[Wait, Tracked] = {}  # All waits of the attempt, by their `start`.
@@ -187,6 +189,7 @@ class WaitTable:
             request.step = start.step
         if isinstance(start, NodeWaitStart) and isinstance(request, NodeWaitStart):
             request.meaning = start.meaning
+            request.signal_id = start.signal_id
         request.mark_id = mark_id
         request.is_open = True
         request.join(self)

@@ -50,7 +50,7 @@ class RetriedWaits(LeavingWaits):
         super().__init__(turn, around, message, cursor, began, blocks)
         self._alarms = Alarms()  # The ends of pauses, and the timeouts that have begun again.
         self._deadlines = Alarms()  # The ends of `give_up_after`.
-        self._is_cancelled = cursor.path.is_cancelled
+        self._is_cancelled = cursor.path.is_cancelled or cursor.path.is_requested
         self._cancelling: Tracked | None = None  # The step whose coroutine is being interrupted for a cancel.
 
     # -- trying a wait --------------------------------------------------------------------------------------------------------------
@@ -232,8 +232,7 @@ class RetriedWaits(LeavingWaits):
     @property
     def _must_cancel(self) -> bool:
         # After a stored failure, the method may be undoing its work. The cluster answers "too_late" from the same commit on.
-        is_too_late = self._cursor.path.is_too_late or self._recorder.has_failure
-        return self._is_cancelled and not is_too_late and self._cancelling is None
+        return self._is_cancelled and not self._recorder.gate.is_closed and self._cancelling is None
 
     def _land_cancel(self) -> None:
         for wait in list(self._open.values()) if self._must_cancel else ():

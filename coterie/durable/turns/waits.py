@@ -211,6 +211,8 @@ class Waits(OvertakenWaits):
             self._replay(wait)
         elif start.mistake:
             self.fail(InvalidRequest(f"the call begins {describe_wait(start)} {start.mistake}"))
+        elif isinstance(start, NodeWaitStart) and start.uses_queue and not self._around.has_format_15():
+            self.fail(InvalidRequest(f"the call begins {describe_wait(start)}, which needs queues of signals; upgrade all nodes to 0.12.0"))
         wait.was_held_back = self._cursor.owes_old_waits
         self._advance()
 
@@ -284,6 +286,13 @@ class Waits(OvertakenWaits):
         self._advance()
         return is_retired or self._patches[name]
 
+    def allow_cancel(self) -> None:
+        """Accept a cancel despite the failures that the method has met."""
+        self._note_activity()
+        if self._around.has_format_15():  # A node of 0.11.0 would still answer "too_late".
+            self._recorder.gate.lift()
+        self._advance()
+
     # -- deciding what happens next ---------------------------------------------------------------------------------------------
 
     def _note_activity(self) -> None:
@@ -309,6 +318,7 @@ class Waits(OvertakenWaits):
         if self._unwanted and not self._is_ending:
             self._cancel_unwanted()
         if self._cursor.is_done and not self._is_ending:
+            self._recorder.store_lifts()
             self._begin_held()
             if self._is_cancelled:
                 self._land_cancel()
@@ -473,6 +483,7 @@ class Waits(OvertakenWaits):
 
     def _close(self, wait: Tracked) -> None:
         self._move(wait, TrackedPhase.ENDED)
+        self._recorder.gate.note_ended(wait)
         self._limited.pop(wait, None)
         if wait.error is not None and not self._in[TrackedPhase.PAUSED]:
             self.failing_since = math.inf
@@ -524,7 +535,7 @@ class Waits(OvertakenWaits):
     def _note_fit(self, wait: Tracked, event: SignalUsed | SignalJudged) -> None:
         if isinstance(event, SignalUsed):
             self._note_woken()
-            self._recorder.note_used(wait.id, wait.start.name)
+            self._recorder.note_used(wait.id, wait.start.name, self._cursor.is_done and not self._cursor.has_used(wait.id))
             return
         fit = SignalFit(self._message.topic, self._message.seq, wait.start.entry_id, value_key(event.outcome), event.is_unfit)
         if event.is_unfit:

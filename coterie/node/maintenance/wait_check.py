@@ -1,6 +1,6 @@
 """Compares open waits and signals with the rows to which they belong.
 
-It keeps the messages of at most one mailbox, and each comparison stays within one transaction.
+It keeps the messages of at most one mailbox and the letters of one actor, and each comparison stays within one transaction.
 """
 
 from __future__ import annotations
@@ -14,6 +14,8 @@ from coterie.node.maintenance.stored_rows import NoVerdict, StoredRows
 from coterie.state.durable.journal_entries import ENTRIES, JOURNALS, journal_key
 from coterie.state.durable.journal_values import TIMED_WAITS, kind_of_wait
 from coterie.state.durable.key_tables import HEADS, MAIL, Head
+from coterie.state.durable.letter_signals import rows_of
+from coterie.state.durable.letters import OPEN_LETTERS
 from coterie.state.durable.mailbox import NAMED_MAIL
 from coterie.state.durable.messages import Identity
 from coterie.state.durable.node_waits import OPEN_WAITS, OpenWait, due_of
@@ -38,6 +40,7 @@ class WaitCheck:
         self._callers = callers
         self._party = b""  # These are the digests of the latest signal's actor and key.
         self._messages: set[tuple[str, int]] = set()  # This set holds the topic and the `seq` of each message in the mailbox of `_party`.
+        self._lettered: set[bytes] = set()  # Each item has an actor and the `journal_key` of one of its open letters.
 
     def check_row(self, kind: Kind[Any], key: bytes, row: Any) -> None:
         """Check a decoded row of one of the tables in `CHECKED`."""
@@ -84,5 +87,11 @@ class WaitCheck:
             mailbox = self._rows.scan(MAIL, party) if signal.key else self._rows.scan(NAMED_MAIL, actor)
             self._messages = {Identity.of(each.message)[:2] for _, each in mailbox}
             self._party = party
-        if (signal.topic, signal.seq) not in self._messages:
+        row = journal_key(signal.key, signal.topic, signal.seq)
+        if (signal.topic, signal.seq) in self._messages or actor + row in self._lettered:
+            return
+        if (journal := self._rows.get(JOURNALS, actor + row)) is not None and not journal.waits:
+            return
+        self._lettered = {actor + each for each in rows_of(letter for _, letter in self._rows.scan(OPEN_LETTERS, actor))}
+        if actor + row not in self._lettered:
             self._damage("a signal belongs to no waiting message")

@@ -137,9 +137,12 @@ def waits(key: str | None, after: str | None, limit: int) -> Calls[Document]:
             return page | {"waits": found}
 
 
-def signal(name: str, value: bytes, key: str | None, message_id: object, message: str | None) -> Calls[Document]:
+def signal(name: str, value: bytes, key: str | None, message_id: object, message: str | None, signal_id: object) -> Calls[Document]:
     """Send a signal, whose `value` is JSON."""
-    return call("signal-message", signal=name, data=base64.b64encode(value).decode(), key=key, messageId=message_id, message=message)
+    data = base64.b64encode(value).decode()
+    return call(
+        "signal-message", signal=name, data=data, key=key, messageId=message_id, message=message, id=None if signal_id == "" else signal_id
+    )
 
 
 def show(key: str | None) -> Calls[Document]:

@@ -493,7 +493,7 @@ def _cancel(node: Node, document: Document) -> Procedure[Document]:
 
 
 def _signal(node: Node, document: Document) -> Procedure[Document]:
-    fields = _fields(document, "key", "message", "messageId", "signal", "data")
+    fields = _fields(document, "key", "message", "messageId", "signal", "data", "id")
     name = check_name("signal", fields.get("signal"))
     try:
         data = compact_json(optional(fields, "data", decode_base64) or b"")
@@ -502,7 +502,8 @@ def _signal(node: Node, document: Document) -> Procedure[Document]:
         raise InvalidRequest(f"data is not JSON: {error}; give the JSON of the signal's value in base64") from None
     if len(data) > MAX_SIGNAL:
         raise PayloadTooLarge(f"the value has {len(data):,} bytes, and the limit is {MAX_SIGNAL:,}; send an id in place of the data")
-    return _reach_message(node, fields, SignalMessage(name_of(fields), key_of(fields), name, data, digest=digest))
+    signal_id = "" if fields.get("id") in (None, "") else check_name("id", fields["id"])
+    return _reach_message(node, fields, SignalMessage(name_of(fields), key_of(fields), name, data, digest=digest, id=signal_id))
 
 
 def _reach_message[Search: (CancelMessage, SignalMessage)](node: Node, fields: Document, command: Search) -> Procedure[Document]:

@@ -7,14 +7,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import islice
+from operator import attrgetter
 from typing import Final
 
-from coterie.proto.formats import FORMAT_13
+from coterie.proto.formats import FORMAT_13, FORMAT_15
 from coterie.proto.record_batch import KEY_HEADER
 from coterie.state.commands import Refused, Result, Stepped
 from coterie.state.durable.asks import Party
 from coterie.state.durable.journal_values import Run
 from coterie.state.durable.keys import GRANT_MESSAGES
+from coterie.state.durable.letter_signals import ticket_in
 from coterie.state.durable.mailbox import PAGE_BYTES, PAGE_MESSAGES
 from coterie.state.durable.messages import Identity, Message, Waiting, final_error, size_of
 from coterie.state.durable.repairs import CancelMessage, CancelOutcome, Cancels, SignalMessage, id_of_message
@@ -32,12 +34,15 @@ def cancel_message(table: ActorTable, command: CancelMessage, index: int) -> Res
         return Refused("a cancel needs either a message_id, or the id of a waiting message; give exactly one")
     if refusal := table.refusal_for(command.actor, {KEY_HEADER: command.key}) or _why_unable(table, table[command.actor]):
         return Refused(refusal)
-    if command.ticket and not table.receipts.waits(command.ticket):
+    has_ended = bool(command.ticket) and not table.receipts.waits(command.ticket)
+    if has_ended and table.format < FORMAT_15:  # From format 15 on, the search also finds a requeued message.
         return _answer(_outcome_of_ended(table, table[command.actor], command.ticket))
     party = Party(command.actor, command.key)
     found = find_message(table, party, command)
     if isinstance(found, int):
         return Stepped({}, found)
+    if found is None and has_ended:
+        return _answer(_outcome_of_ended(table, table[command.actor], command.ticket))
     # If a ticket still waits but its message is not in the mailbox, the message has ended, and its reply is in the outbox.
     if found is None:
         return _answer(CancelOutcome.TOO_LATE if command.ticket else CancelOutcome.UNKNOWN)
@@ -47,8 +52,10 @@ def cancel_message(table: ActorTable, command: CancelMessage, index: int) -> Res
 def find_message(table: ActorTable, party: Party, command: CancelMessage | SignalMessage) -> tuple[int, Waiting] | int | None:
     """Return a message with its position, or the position after which to search on."""
     size = 0
+    # If a later message has taken the id of a requeued one, the id names that later message while it waits.
+    ticket_of = attrgetter("ticket") if command.ticket and table.receipts.waits(command.ticket) else ticket_in
     for seen, (position, waiting) in enumerate(mailbox_of(table, party, command.after), 1):
-        if waiting.ticket == command.ticket if command.ticket else id_of_message(waiting.message) == command.message:
+        if ticket_of(waiting) == command.ticket if command.ticket else id_of_message(waiting.message) == command.message:
             return position, waiting
         size += size_of(waiting.message)
         if seen == command.most or size >= PAGE_BYTES:
@@ -170,5 +177,5 @@ def _cancels_in(table: ActorTable, party: Party, grant: int, count: int) -> Canc
             break
     # Only the first message is checked for a request to cancel it. Such a request concerns a message with a journal, and that message runs
     # only when it is the first in the stored mailbox.
-    requested = [each[:2] for each in map(Identity.of, messages[:1]) if table.journals.is_cancel_pending(party, each)]
+    requested = [each[:2] for each in map(Identity.of, messages[:1]) if table.journals.may_get_cancel(party, each)]
     return Cancels(party.key, grant, [each.seq for each in messages if removed_at(each)], requested)

@@ -29,6 +29,7 @@ SIGNALLED: Final = "signalled"
 DROPPED: Final = "dropped"  # The value did not fit its type, so a further wait has taken over.
 # From format 15 on, a signal's outcome has this header while its value doesn't fit. Only such an outcome can be replaced.
 UNFIT: Final = "\x1fm"
+SIGNAL_ID: Final = "\x1fq"  # From format 15 on, this header of an outcome has the id of its signal, unless that is "".
 ENDED_AT: Final = "\x1ft"  # This header of an outcome has the Unix time in milliseconds at which a sleep or a `wait_for` has ended.
 
 
@@ -212,6 +213,9 @@ class StoredPath(msgspec.Struct, array_like=True):
     outcomes: dict[bytes, Output] = {}  # The small outcomes by the ids of their entries, which saves a read for each.
     changes: InputChanges = InputChanges()
     derived: int = 0  # The node has derived so many of the first events from a journal of the earlier rules.
+    failures: list[bytes] = []  # The ids of the entries that refuse a cancel, unless they are in `lifted`.
+    lifted: list[bytes] = []  # The latest `Notes.lifted`.
+    is_requested: bool = False  # Whether a cancel has been accepted, even if a failure has overtaken it.
 
 
 class Notes(msgspec.Struct, array_like=True):
@@ -249,6 +253,9 @@ class Notes(msgspec.Struct, array_like=True):
     fits: list[SignalFit] = []  # From format 15 on, this lists the findings about the values of signals.
     # From format 15 on, this lists the numbers of the messages that a deliberate error has ended. Their ids last like those of a success.
     rejected: list[Number] = []
+    signal_ids: dict[Id, Text] = {}  # From format 15 on, this has the `SignalMessage.id` of each signal in `waits` that has one.
+    # From format 15 on, this names all entries of a journal whose failures `allow_cancel` has lifted. It replaces the earlier list.
+    lifted: list[Got] = []
 
 
 class Recorded(NamedTuple):

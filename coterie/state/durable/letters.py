@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from coterie.actors.handler_messages import FOR_HANDLER, REQUEUED
-from coterie.proto.dead_letter import LETTER_ID, LETTER_TIMER, PREFIX, letter_headers
+from coterie.proto.dead_letter import FIRST_TICKET, LETTER_ID, LETTER_TIMER, PREFIX, letter_headers
 from coterie.proto.formats import FORMAT_14
 from coterie.proto.record_batch import CALLER_HEADER, IDENTITY_HEADER, KEY_HEADER, NUMBER_HEADER, ORDER_HEADER, TIMER_HEADER
 from coterie.state.durable.grants import Clock
@@ -81,7 +81,7 @@ class Letter(NamedTuple):
 
     def requeued_headers(self, with_sender: bool) -> dict[str, str]:
         """Return the headers of its message, apart from that of a timer."""
-        kept = (FOR_HANDLER, IDENTITY_HEADER, CALLER_HEADER) if with_sender else (FOR_HANDLER, IDENTITY_HEADER)
+        kept = (FOR_HANDLER, IDENTITY_HEADER, FIRST_TICKET, *([CALLER_HEADER] if with_sender else []))
         headers = {name: value for name, value in self.headers.items() if name in kept or not name.startswith(_NOT_COPIED)}
         return headers | {REQUEUED: str(self.number)}
 

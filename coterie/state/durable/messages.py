@@ -38,8 +38,8 @@ MAX_GROWN_STATE: Final = 2 << 20
 LARGE_STATE: Final = MAX_DATA * 4 // 5  # The status warns of a state with more bytes than this.
 MAX_KEY: Final = 1024  # A key has at most this many bytes in UTF-8.
 MAX_SIGNAL: Final = 64 << 10  # The value of a signal has at most this many bytes.
-MAX_SIGNALS: Final = 1000  # One message can get at most this many signals, including the dropped ones.
-MAX_SIGNAL_TOTAL: Final = 1 << 20  # The signals of one message have at most this many bytes together.
+MAX_SIGNALS: Final = 1000  # One message has at most this many signals that no wait has taken, including the dropped ones.
+MAX_SIGNAL_TOTAL: Final = 1 << 20  # Those signals have at most this many bytes together.
 SUSPICIOUS: Final = 2  # After this many turns without progress, a message is suspected of killing the processes that run it.
 OVERHEAD: Final = 128  # A message or an output counts this many bytes towards limits, besides its data and headers.
 

@@ -21,6 +21,7 @@ from coterie.state.durable.journal_entries import Entry, journal_key
 from coterie.state.durable.journal_values import (
     DROPPED,
     ENDED_AT,
+    SIGNAL_ID,
     SIGNALLED,
     TIMED_WAITS,
     UNFIT,
@@ -59,6 +60,7 @@ class OpenWait(NamedTuple):
     target: Target | None = None
     after: int = 0  # The search for the target continues after this position in its mailbox.
     digest: bytes = b""  # The `SignalMessage.digest` of an actor's signal.
+    signal_id: str = ""  # Its `SignalMessage.id`.
 
     @property
     def row(self) -> bytes:
@@ -137,13 +139,19 @@ class NodeWaits(dict[str, Table[OpenWait]]):
     # -- commits ----------------------------------------------------------------------------------------------------------------
 
     def take_paths(self, party: Party, notes: Sequence[PathNote]) -> None:
-        """Note which signals the method has used."""
+        """Take the signals that the method has used from their queues."""
         for note in notes if self._table.signals[party.actor] else ():
             for event in note.events:
-                if event.kind is EventKind.ENDED and event.label:
-                    self._table.signals.note_used(party.actor, journal_key(party.key, note.topic, note.seq), event.label)
+                if event.kind is not EventKind.ENDED or not event.label:
+                    continue
+                row = journal_key(party.key, note.topic, note.seq)
+                entry = self._journals[party.actor].entries.get(row + event.wait)
+                if self._clock.format < FORMAT_15:
+                    self._table.signals.note_used(party.actor, row, event.label)
+                elif entry is not None and (outcome := self._value_of(party, row, entry)) is not None:
+                    self._table.signals.take(party.actor, row, entry.label, outcome)
 
-    def begin(self, party: Party, wait: NodeWait, digest: bytes = b"") -> None:
+    def begin(self, party: Party, wait: NodeWait, digest: bytes = b"", signal_id: str = "") -> None:
         """Open a wait. One that has begun before keeps its due time, and its outcome."""
         if self._clock.format < FORMAT_14 or not wait.seq or (wait.kind not in TIMED_WAITS and wait.target is None):
             return
@@ -160,7 +168,7 @@ class NodeWaits(dict[str, Table[OpenWait]]):
         entry = Entry(wait.id, number_key(due), wait.kind.encode(), label=wait.name, since=since / 1000)
         opened = OpenWait(party.key, wait.topic, wait.seq, wait.id, wait.kind, wait.name, since, due, wait.target)
         if self._clock.format >= FORMAT_15:
-            opened = opened._replace(digest=digest)
+            opened = opened._replace(digest=digest, signal_id=signal_id)
         if self[party.actor].get(opened.row) is not None or not self._journals.begin_wait(party, wait.topic, wait.seq, entry):
             return
         # A value that was there before the first beginning counts whatever the clocks say, also behind a value that doesn't fit.
@@ -293,7 +301,7 @@ class NodeWaits(dict[str, Table[OpenWait]]):
             result = self._reach(CancelMessage(to.actor, to.key, to.ticket, "", wait.after, SEARCH_STEP))
         else:
             signal = SignalMessage(to.actor, to.key, wait.name, to.data, to.cls, to.ticket, "", wait.after, SEARCH_STEP, wait.digest)
-            result = self._reach(signal)
+            result = self._reach(signal._replace(id=wait.signal_id))
         if isinstance(result, Refused):
             self._end(actor, wait, Output("error", REFUSED, result.text.encode()))
             return
@@ -306,4 +314,5 @@ class NodeWaits(dict[str, Table[OpenWait]]):
 
 def outcome_for(signal: Signal) -> Output:
     headers = {_NUMBER: str(signal.number)} | ({CLASS_HEADER: signal.cls} if signal.cls else {})
+    headers |= {SIGNAL_ID: signal.id} if signal.id else {}
     return Output("reply", SIGNALLED, signal.data, headers | ({UNFIT: "1"} if signal.fate == "unfit" else {}))

@@ -21,6 +21,7 @@ from coterie.state.durable.grants import Clock
 from coterie.state.durable.history import Histories
 from coterie.state.durable.journal_entries import journal_key
 from coterie.state.durable.journals import Journals
+from coterie.state.durable.letter_signals import rows_of, with_ids
 from coterie.state.durable.letters import OpenLetters, failed_mail, with_origins
 from coterie.state.durable.messages import ID_TIME, MAILBOX, REFUSED, Identity, Mail, Output, Waiting, has_identity, key_in, seq_of
 from coterie.state.durable.receipts import Receipts, Settled, owner_of
@@ -117,12 +118,16 @@ class Outputs:
             histories.end_messages(party, effects, handled, letters)
         if actor.keep is not None or effects.replies or effects.outputs:
             self._limit_ids(party, effects, handled, letters)
+        last_letter = self._table.open_letters.last_id
         if outputs := self._table.journals.end_messages(party, effects, handled, letters, is_new):
             outputs = histories.with_senders(party, outputs, effects.runs)
-            for output in with_origins(outputs, self.failed_in(actor, effects, letters), handled, self._clock.format):
+            failed = self.failed_in(actor, effects, letters)
+            if failed and self._clock.format >= FORMAT_15:
+                outputs = with_ids(party, outputs, failed, handled, self._table.signals)
+            for output in with_origins(outputs, failed, handled, self._clock.format):
                 self.emit(actor, output, letters)
-        for waiting in handled if self._table.signals[actor.name] else ():
-            self._table.signals.forget(actor.name, journal_key(party.key, *Identity.of(waiting.message)[:2]))
+        if self._table.signals[actor.name]:
+            self._forget_signals(party, handled, last_letter)
         owner = owner_of(*party) if party.key and effects.replies and self._clock.format >= FORMAT_11 else None
         for waiting in handled:
             self._answer(actor, waiting, effects.replies.get(waiting.message.seq), letters, owner)
@@ -131,6 +136,16 @@ class Outputs:
         if actor.asks_waiting:
             left = self._table.count_key_mail(actor.name) if party.key else actor.received - actor.handled
             actor.asks_waiting = min(actor.asks_waiting, left)
+
+    def _forget_signals(self, party: Party, handled: Sequence[Waiting], last_letter: int) -> None:
+        """Remove the signals of ended messages that have no journal or new open letter."""
+        table = self._table
+        lettered = rows_of(table.open_letters.between(party.actor, last_letter, table.open_letters.last_id))
+        for waiting in handled:
+            place = Identity.of(waiting.message)[:2]
+            row = journal_key(party.key, *place)
+            if self._clock.format < FORMAT_15 or (row not in lettered and table.journals.find(party, *place) is None):
+                table.signals.forget(party.actor, row)
 
     def _limit_ids(self, party: Party, effects: Checkpoint | KeyCommit, handled: Sequence[Waiting], letters: str) -> None:
         """Apply `keep`, and note the messages without effect. It needs their journals."""

@@ -2,8 +2,8 @@
 
 The path is one sequence of events: a wait began, or the method got its outcome. The process orders the events, and these rules only record
 them. Each commit that begins work adds one entry of the kind PATH, whose `digest` has the events. Further entries of that kind count the
-failures of a wait, describe the latest departure from the path, keep the timeouts of a call that has left its process, or say which
-inputs of its steps have changed.
+failures of a wait, describe the latest departure from the path, keep the timeouts of a call that has left its process, say which
+inputs of its steps have changed, or list the failures that `allow_cancel` has lifted.
 """
 
 from __future__ import annotations
@@ -38,12 +38,14 @@ ORPHANED: Final = "orphaned"  # The end of a wait has this label if the call has
 LATE: Final = "late "  # The end of a step or an ask has this label and a number if so many of asyncio's timeouts have fired before it.
 DEPARTURE_ID: Final = text_key("departure")
 BEGINNINGS: Final = (EventKind.STEP, EventKind.ASK, EventKind.PATCH, *NODE_WAITS)
-# These are the labels of the five sorts of entries.
+# These are the labels of the six sorts of entries.
 _EVENTS: Final = "events"
 _TRIES: Final = "tries"
 _DEPARTURE: Final = "departure"
 _LEFT: Final = "left"
 _CHANGES: Final = "changes"
+_LIFTED: Final = "lifted"
+_decode_lifted: Final = msgspec.msgpack.Decoder(list[bytes]).decode
 _decode_changes: Final = msgspec.msgpack.Decoder(InputChanges).decode
 _decode_left: Final = msgspec.msgpack.Decoder(dict[bytes, float | None]).decode
 _decode_events: Final = msgspec.msgpack.Decoder(list[PathEvent]).decode
@@ -111,6 +113,17 @@ def store_adopted(entries: Table[Entry], row: bytes, events: list[PathEvent], co
     entries.add(row + FIRST_ID, Entry(FIRST_ID, pack(events), MarkKind.PATH.encode(), label=ADOPTED, begun=count, since=now))
 
 
+def store_lifted(entries: Table[Entry], row: bytes, ids: list[bytes], count: int, now: float) -> None:
+    """Replace the list of the failures that no longer refuse a cancel."""
+    entry = Entry(text_key(_LIFTED), pack(ids), MarkKind.PATH.encode(), label=_LIFTED, begun=count, since=now)
+    (entries.add if entries.get(row + entry.id) is None else entries.replace)(row + entry.id, entry)
+
+
+def read_lifted(entries: Table[Entry], row: bytes) -> set[bytes]:
+    entry = entries.get(row + text_key(_LIFTED))
+    return set() if entry is None else set(_decode_lifted(entry.digest))
+
+
 def read_departure(entries: Table[Entry], row: bytes) -> Departure:
     """Return the latest departure of the journal with this row."""
     entry = entries.get(row + DEPARTURE_ID)
@@ -134,6 +147,8 @@ def read_path(entries: Iterable[Entry], now: float, is_cancelled: bool, is_too_l
             path.left = {wait: None if seconds is None else seconds - passed for wait, seconds in _decode_left(entry.digest).items()}
         elif entry.label == _CHANGES:
             path.changes = _decode_changes(entry.digest)
+        elif entry.label == _LIFTED:
+            path.lifted = _decode_lifted(entry.digest)
         elif entry.label == _TRIES:
             tries = _decode_tries(entry.digest)
             path.tries[tries.wait] = tries

@@ -104,7 +104,7 @@ class CancelOutcome(StrEnum):
     Attributes:
         REMOVED: The message had begun no step or ask, and never will. None of its effects is stored.
         REQUESTED: It has begun. Its first wait without an outcome raises `CallCancelled`, unless the message gets past its last one.
-        TOO_LATE: It has ended, has a stored failure, or has called `refuse_cancel`.
+        TOO_LATE: It has ended. Or it has a stored failure or has called `refuse_cancel`, and no `allow_cancel` has followed.
         UNKNOWN: No such message has arrived, or the cluster has forgotten its id.
     """
 
@@ -134,7 +134,7 @@ class SignalOutcome(StrEnum):
 
     Attributes:
         STORED: A quorum has the value, which stays until the message ends. The method may never use it.
-        CONFLICT: The message already has another value of this name, which stays. Nothing is stored.
+        CONFLICT: The message already has another value with this name and id, which stays. Nothing is stored.
         TOO_LATE: The message has ended or was removed.
         UNKNOWN: No such message has arrived, or the cluster has forgotten its id. Nothing is stored.
     """
@@ -163,6 +163,7 @@ class SignalMessage(NamedTuple):
     most: Rows = 1024
     # From format 15 on, this digest is the same for equal values, however they are encoded. A sender of 0.11.0 has none.
     digest: Ticket = b""
+    id: Text = ""  # From format 15 on, each id stands for one value of the name.
 
 
 @declare("accept_path", since=FORMAT_14, role=Role.NODE, effect=Effect.MAINTAINS)

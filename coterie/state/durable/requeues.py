@@ -16,6 +16,7 @@ from coterie.proto.record_batch import IDENTITY_HEADER, TIMER_HEADER
 from coterie.state.commands import Declined, Done, Refused, Result, Stepped
 from coterie.state.durable.asks import Party
 from coterie.state.durable.commands import SendMail
+from coterie.state.durable.letter_signals import rows_of
 from coterie.state.durable.letters import EARLIER, Fate, Letter, first_letters, place_of, without_sender
 from coterie.state.durable.messages import ID_MARGIN, ID_TIME, MAILBOX, Mail, Output, Tick, cron_in, ticket_of
 from coterie.state.durable.outputs import is_topic
@@ -128,8 +129,15 @@ def _ticket(letter: Letter) -> bytes:
 def _discard(table: ActorTable, letter: Letter, erases: bool) -> Fate:
     if (identity := letter.identity) is not None and identity.is_kept:
         (table.journals.forget if erases else table.journals.dismiss)(Party(letter.actor, letter.key), identity)
+    else:  # Otherwise the signals go with the journal.
+        _forget_signals(table, letter)
     fate = Fate.ERASED if erases else Fate.DISMISSED
     return _close(table, letter, fate)
+
+
+def _forget_signals(table: ActorTable, letter: Letter) -> None:
+    for row in rows_of([letter]) if table.format >= FORMAT_15 and letter.actor in table else ():
+        table.signals.forget(letter.actor, row)
 
 
 def _close(table: ActorTable, letter: Letter, fate: Fate) -> Fate:
@@ -179,14 +187,17 @@ def _requeue(table: ActorTable, letter: Letter, afresh: bool, limits: SendMail |
             # the tick must then be dropped.
             headers[TIMER_HEADER] = str(current)
         elif not has_begun:
+            _forget_signals(table, letter)
             return _close(table, letter, Fate.OUTDATED)
     if identity is not None and afresh:
         table.journals.forget(party, identity)
+        _forget_signals(table, letter)
         headers[IDENTITY_HEADER] = str(identity._replace(is_kept=False))
     fits_format_10 = (afresh or not has_begun) and not cron_in(headers)
     if fits_format_10 and letter.actor in table and table.runs_only_before_format_11(table[letter.actor]):
         # With this header, the message would wait for a process newer than 0.7.0, although it has no stored outcomes.
         headers.pop(IDENTITY_HEADER, None)
+        _forget_signals(table, letter)
     if not letter.topic.startswith(MAILBOX):
         if identity is not None and letter.actor in table:
             table.journals.requeued(party, str(identity))

@@ -26,14 +26,14 @@ def signal_message(table: ActorTable, command: SignalMessage, index: int) -> Res
             f"the actor {command.actor!r} has last run in a process before 0.12.0, whose class can't wait for signals; upgrade it"
         )
     party = Party(command.actor, command.key)
-    if command.ticket and not table.receipts.waits(command.ticket):
-        has_ended = table.receipts.is_taken(command.ticket, table[command.actor])
-        return _answer(SignalOutcome.TOO_LATE if has_ended else SignalOutcome.UNKNOWN)
-    found = cancels.find_message(table, party, command)
+    waits = bool(command.ticket) and table.receipts.waits(command.ticket)
+    # From format 15 on, the search also finds a requeued message, whose ticket no longer waits.
+    found = cancels.find_message(table, party, command) if waits or command.message or table.format >= FORMAT_15 else None
     if isinstance(found, int):
         return Stepped({}, found)
     if found is None:  # If a ticket still waits, its message has ended, and its reply is in the outbox.
-        return _answer(SignalOutcome.TOO_LATE if command.ticket else SignalOutcome.UNKNOWN)
+        has_ended = waits or (bool(command.ticket) and table.receipts.is_taken(command.ticket, table[command.actor]))
+        return _answer(SignalOutcome.TOO_LATE if has_ended else SignalOutcome.UNKNOWN)
     return _store_signal(table, party, found[1], command)
 
 

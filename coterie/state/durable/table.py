@@ -117,7 +117,8 @@ class ActorTable(dict[str, ActorRecord]):
         self.receipts = Receipts(tables, self.clock)
         self.journals = Journals(tables, self, self.asks, self.clock, self._error_of)
         self.journals.on_outcome = self._wake
-        self.signals = Signals(tables)
+        self.signals = Signals(tables, self.clock)
+        self.journals.on_free = self.signals.forget
         self.waits = NodeWaits(tables, self, reach)
         self.histories = Histories(tables, self.journals, self.asks, self.clock)
         self.open_letters = OpenLetters(tables, self, self.clock)
@@ -554,7 +555,7 @@ class ActorTable(dict[str, ActorRecord]):
                     output = self.histories.signed(caller, output, call_id(ask.topic, ask.seq), ask.id.hex())
                 self.outputs.emit(self[caller.actor], output, letters)
         for wait in notes.waits:  # These follow the asks, so that a signal finds the message of an ask in the same commit.
-            self.waits.begin(caller, wait, notes.meanings.get(wait.id, b""))
+            self.waits.begin(caller, wait, notes.meanings.get(wait.id, b""), notes.signal_ids.get(wait.id, ""))
         for fit in notes.fits:
             self.waits.take_fit(caller, fit)
 

@@ -20,6 +20,7 @@ from coterie.state.durable.asks import Party
 from coterie.state.durable.cancels import mailbox_of
 from coterie.state.durable.journal_entries import journal_key
 from coterie.state.durable.journal_values import TIMED_WAITS, EventKind
+from coterie.state.durable.letter_signals import ticket_in
 from coterie.state.durable.messages import Identity, Ticket, label_in, size_of
 from coterie.state.durable.node_waits import OpenWait
 from coterie.state.durable.repairs import id_of_message
@@ -107,7 +108,7 @@ def _with_unfit_values(table: ActorTable, party: Party) -> Iterator[OpenWait]:
 def _of_message(table: ActorTable, party: Party, ticket: bytes) -> Iterator[OpenWait]:
     # A message can wait only while it is the first in its mailbox.
     _, first = next(mailbox_of(table, party), (0, None))
-    if first is None or first.ticket != ticket:
+    if first is None or ticket_in(first) != ticket:
         return iter(())
     place = Identity.of(first.message)[:2]
     return (each for each in _of_party(table, party) if (each.topic, each.seq) == place)

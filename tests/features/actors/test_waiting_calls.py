@@ -129,8 +129,7 @@ def test_a_call_waits_again_after_a_timeout_and_its_time_moves(world):
         await call.step("remind")
         assert call.node.now() - began == waited
         assert await call.wait_for("approval")
-        with pytest.raises(InvalidRequest, match="already got the signal 'approval'"):
-            await call.wait_for("approval")
+        assert await call.wait_for("approval", timeout=0) is None
         return waited >= timedelta(seconds=0.1)
 
     world.start(story)

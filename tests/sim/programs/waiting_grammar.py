@@ -39,6 +39,14 @@ SCRIPTS: Final[list[Script]] = [
 SWEPT_SCRIPTS: Final[list[Script]] = [(), ((_LAST, 9),), ((50.0, 1), (50.05, 2))]
 _FEW_SCRIPTS: Final = [SCRIPTS[each] for each in (0, 1, 5, 9, 10, 13, 16)]
 
+# Each value from this one on goes to the queue "q", and has an id of its own.
+QUEUED: Final = 100
+_QUEUE_SCRIPTS: Final[list[Script]] = [
+    ((0.0, 100), (0.0, 101), (0.0, 100), (0.0, 102)),
+    ((0.027, 100), (0.028, 101), (50.0, 100), (50.0, 102)),
+    ((44.999, 100), (45.001, 101), (145.001, 102)),
+]
+
 _THEN: Final = 'await step(f"pay {outcome}", "breaks")'
 _EXPECT: Final = 'await expect("a", 100)'
 _UNDO: Final = 'except CallCancelled:\n    await step("undo", "breaks")\n    await nap("after undo", 100)\n'
@@ -63,6 +71,8 @@ SLEEPS: Final = [
     *(f'try:\n    await ask("a", "sleeps", timeout={limit})\nexcept Exception:\n    await step("b", "breaks")' for limit in (50, 150)),
     'try:\n    await ask("a", "sleeps", give_up_after=50)\nexcept Exception:\n    await nap("b", 100)',
 ]
+_DRAIN: Final = 'outcome = []\nwhile value := await expect("q", 100):\n    outcome.append(value)\n'
+QUEUES: Final = [_DRAIN + _THEN, _DRAIN + '    await step(f"note {value}", "breaks")\n' + _THEN]
 # These run beside a `wait_for`, or beside a sleep.
 RIVALS: Final = [
     'nap("b", 0.5)',
@@ -118,6 +128,9 @@ def waiting_programs() -> list[Program]:
         Program(text, is_async, signals=script) for text, script in _with((*SEQUENCES, *SLEEPS), SCRIPTS) for is_async in (True, False)
     ]
     found += [Program(text, True, signals=script) for text, script in _with(_branches(), _FEW_SCRIPTS)]
+    races = [JOINS[0].format(a='expect("q", 100)', b=f'nap("b", {seconds})') + QUEUES[0] for seconds in (0, 45)]
+    for text, script in itertools.product((*QUEUES, *races), _QUEUE_SCRIPTS):
+        found += [Program(text, is_async, signals=script) for is_async in ((True,) if text in races else (True, False))]
     return mixed(found)
 
 

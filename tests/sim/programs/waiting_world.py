@@ -20,6 +20,7 @@ from coterie.state.durable.schedule import Schedule
 from tests.sim.programs.grammar import LATENCY, Program
 from tests.sim.programs.history import Span
 from tests.sim.programs.process import Process
+from tests.sim.programs.waiting_grammar import QUEUED
 from tests.sim.programs.world import CALLEE, HORIZON, ORDER, AsyncCalls, Calls, Fault, World
 from tests.sim.waiting import Begun, Moment, Stored, expected_value, has_news, is_away, leftovers, signal_for, take_signal
 
@@ -86,6 +87,7 @@ class WaitingWorld(World):
         self._ranks = itertools.count()
         self._begun: dict[object, Begun] = {}  # The first stored beginning of each wait, by the place of its spans.
         self._signals: list[Stored] = []
+        self._queue: list[Stored] = []  # The signals of the name "q", without repeats.
         self._left: Got | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._violations: list[str] = []
@@ -113,7 +115,10 @@ class WaitingWorld(World):
         return Moment(next(self._ranks), self.node.clock.now)
 
     def _signal(self, value: int | str) -> None:
-        has_ended = self.attempts[-1].ending in ("done", "letter")
+        if isinstance(value, int) and value >= QUEUED:
+            self._add_to_queue(value)
+            return
+        has_ended = self.attempts[-1].ending == "done"
         answer = self._do(signal_for(ORDER, TICKET, "a", value)).text
         if answer in (SignalOutcome.STORED, SignalOutcome.CONFLICT):
             is_right = take_signal(self._signals, Stored(self._moment(), value), answer, self.unfit == "letter") and not has_ended
@@ -121,6 +126,13 @@ class WaitingWorld(World):
             is_right = bool(self.endings)
         if not is_right:
             self._violations.append(f"answer: the signal {value!r} is {answer}")
+
+    def _add_to_queue(self, value: int) -> None:
+        answer = self._do(signal_for(ORDER, TICKET, "q", value, str(value))).text
+        if answer != SignalOutcome.STORED and not (answer == SignalOutcome.TOO_LATE and self.endings):
+            self._violations.append(f"answer: the signal {value!r} is {answer}")
+        elif answer == SignalOutcome.STORED and all(each.value != value for each in self._queue):
+            self._queue.append(Stored(self._moment(), value))
 
     def commit(self, process: Process, commit: KeyCommit) -> None:
         is_due = process.name != CALLEE and self.commits + 1 == self.fault.number
@@ -156,20 +168,21 @@ class WaitingWorld(World):
 
     def violations(self) -> Iterator[str]:
         yield from self._violations
-        for span in (span for attempt in self.attempts for span in attempt.waits):
-            if span.kind in ("sleep", "wait_for") and span.ended and span.error is None:
-                yield from self._wrong_outcome(span, self._begun[span.place])
+        for attempt in self.attempts:
+            taken = 0  # Each wait for "q" must get the value after the one that its attempt has last got.
+            for span in (each for each in attempt.waits if each.kind in ("sleep", "wait_for") and each.ended and each.error is None):
+                signals = {("wait_for", "a"): self._signals, ("wait_for", "q"): self._queue[taken : taken + 1]}.get(span.place[:2], [])
+                yield from self._wrong_outcome(span, self._begun[span.place], signals)
+                taken += span.name == "q" and span.result is not None
         if self.fault.kind == "timeout" and not any(word in self.program.text for word in ("lingers", "stays down", "breaks")):
             errors = (each.error for each in self.attempts if each.ending == "retry")
             yield from (f"overtime: an attempt fails with {each!r}" for each in errors if not isinstance(each, UndecodablePayload))
         if self.endings[-1:] == ["done"] and (left := [each for each in leftovers(self.node.table) if each.key == ORDER.key]):
             yield f"rows: the message has ended, but {left} remain"
 
-    def _wrong_outcome(self, span: Span, begun: Begun) -> Iterator[str]:
-        # A dead letter loses its signals, and its open waits continue only with the requeue.
-        is_requeued = "letter" in self.endings
-        expected = expected_value(begun, self._signals, self.unfit == "letter") if span.place[:2] == ("wait_for", "a") else None
-        if span.result != expected and not (is_requeued and span.result is None):
+    def _wrong_outcome(self, span: Span, begun: Begun, signals: list[Stored]) -> Iterator[str]:
+        is_requeued = "letter" in self.endings  # The open waits of a dead letter continue only with the requeue.
+        if span.result != (expected := expected_value(begun, signals, self.unfit == "letter")):
             yield f"signal: {span} gives {span.result!r} in place of {expected!r}"
         if span.result is None and span.now < begun.due:
             yield f"early: {span} ends {begun.due - span.now} ms before its time"

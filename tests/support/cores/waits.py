@@ -54,9 +54,9 @@ class WaitingCalls(StrictCalls):
     def signal_from(self, party, receiver, name, number=0):
         self.wait(party, EventKind.SIGNAL, name, target=Target(*receiver, ticket_for(receiver, number), b"true"))
 
-    def signal(self, party, name, data=b"true", number=0):
+    def signal(self, party, name, data=b"true", number=0, **fields):
         """Signal from outside. Returns the answer or the refusal, if the test gets results."""
-        command = SignalMessage(*party, name, data, ticket=ticket_for(party, number))
+        command = SignalMessage(*party, name, data, ticket=ticket_for(party, number), **fields)
         result = self.carts.do(command._replace(digest=call_digest(data)) if self.actors.format >= FORMAT_15 else command)
         return result and result.text
 
@@ -65,8 +65,8 @@ class WaitingCalls(StrictCalls):
         fit = SignalFit(*self.place(party), text_key(name), value_key(Output("reply", "", data)), is_unfit)
         self.commit(party, notes=Notes(fits=[fit]))
 
-    def use(self, party, name):
-        self.note(party, PathEvent(EventKind.ENDED, text_key(name), label=name))
+    def use(self, party, name, alias=""):
+        self.note(party, PathEvent(EventKind.ENDED, text_key(alias or name), label=name))
 
     def stop(self, party, name, kind=MarkKind.INTERRUPTED):
         outcome = None if kind is MarkKind.INTERRUPTED else Output("error", "", b"")

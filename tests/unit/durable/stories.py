@@ -164,8 +164,8 @@ class Story:
     def cancel(self):
         return self.helper.cancel() if self._is_alone else self._address.cancel(message_id=str(self._messages))
 
-    def signal(self, name, value):
-        return self.helper.signal(name, value) if self._is_alone else self._address.signal(name, value, message_id=str(self._messages))
+    def signal(self, name, value, **options):
+        return (self.helper if self._is_alone else self._address.using(message_id=str(self._messages))).signal(name, value, **options)
 
     def waiting_for(self):
         return (self.helper if self._is_alone else self._address).waiting_for()

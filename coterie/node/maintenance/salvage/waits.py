@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from coterie.node.maintenance.salvage.losses import Loss, Unsalvageable
 from coterie.node.maintenance.salvage.part import Remains
+from coterie.proto.formats import FORMAT_15
 from coterie.state.commands import Command
 from coterie.state.durable import paths
 from coterie.state.durable.asks import Party
@@ -23,6 +24,7 @@ from coterie.state.durable.grants import Clock
 from coterie.state.durable.journal_entries import ENTRIES, Entry, Journal, journal_key
 from coterie.state.durable.journal_values import DROPPED, ENDED_AT, TIMED_WAITS, EventKind, kind_of_wait
 from coterie.state.durable.key_tables import Head
+from coterie.state.durable.letter_signals import rows_of
 from coterie.state.durable.messages import Identity, Output, size_of
 from coterie.state.durable.node_waits import OPEN_WAITS, OpenWait, due_of, outcome_for
 from coterie.state.durable.signals import SIGNALS
@@ -120,7 +122,7 @@ class OldWaits:
         # Each outcome with a signal is larger than an expiry, and the entry keeps that size if the value is dropped.
         if kind in TIMED_WAITS and entry.size == size_of(expiry):
             return expiry
-        if kind is EventKind.WAIT_FOR and not self._has_lost_signals(name):
+        if kind is EventKind.WAIT_FOR and not self._has_lost_signals(name) and not self._may_have_taken(name, row, entry):
             signals = self._actors.signals.of(name, row, entry.label)
             if any(each.fate == "dropped" for each in signals):
                 if self._is_continued(name, row, entry):
@@ -133,6 +135,13 @@ class OldWaits:
                     return outcome
         self.doubtful.add(name)
         return NO_OUTCOME
+
+    def _may_have_taken(self, name: str, row: bytes, entry: Entry) -> bool:
+        """Return whether the first row of a name may have the value of another wait."""
+        fates = {each.fate for _, each in self._actors.signals[name].items(row, row + END) if each.name == entry.label}
+        events = paths.read_path(self._journals.entries(name, row), 0.0, is_cancelled=False, is_too_late=False).events
+        has_ended = any(each.wait == entry.id and each.kind is EventKind.ENDED for each in events)
+        return ("taken" if has_ended else "used") in fates
 
     def _is_continued(self, name: str, row: bytes, entry: Entry) -> bool:
         """Return whether a later wait has taken over the times of a `wait_for`."""
@@ -177,11 +186,15 @@ class OldWaits:
 
     def _drop_stray_signals(self, name: str) -> Iterator[Loss]:
         stray: list[tuple[str, str, int]] = []
+        lettered = rows_of(self._actors.open_letters[name]) if self._actors.signals[name] else set()
         for key, signals in groupby(self._actors.signals[name], lambda each: each.key):
             messages = {Identity.of(each.message)[:2] for _, each in mailbox_of(self._actors, Party(name, key))}
             stray += [(key, each.topic, each.seq) for each in signals if (each.topic, each.seq) not in messages]
         for key, topic, seq in dict.fromkeys(stray):
-            self._actors.signals.forget(name, journal_key(key, topic, seq))
+            row = journal_key(key, topic, seq)
+            if self._actors.format >= FORMAT_15 and (row in lettered or self._journals[name].journals.get(row) is not None):
+                continue
+            self._actors.signals.forget(name, row)
             yield Loss("signals", name, key, "the signals of a lost message are dropped too")
 
     def _must_wake(self, name: str, head: Head) -> bool:
