@@ -87,6 +87,12 @@ def test_a_call_misses_no_outcome_at_whichever_pass_of_its_loop_it_is_inspected(
 
 
 @pytest.mark.ci
+@pytest.mark.parametrize("words", ['expect("q"', "allow_cancel"])
+def test_queues_of_signals_and_allowed_cancels_outlast_faults(words: str) -> None:
+    check(having(waiting_programs(), words), stride=7)
+
+
+@pytest.mark.ci
 @pytest.mark.parametrize("name", BUGS)
 def test_the_programs_find_a_deliberate_bug(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     bug = BUGS[name]

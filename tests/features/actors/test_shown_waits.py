@@ -7,6 +7,7 @@ import itertools
 import re
 import time
 from datetime import UTC, datetime, timedelta
+from functools import partial
 
 import pytest
 
@@ -258,6 +259,16 @@ def test_an_operator_lists_waits_in_pages_and_signals_them(node, caplog):
 def test_a_wrong_signal_of_an_operator_is_refused(node, value, options, error):
     with pytest.raises((InvalidRequest, PayloadTooLarge), match=error):
         node.actor_operator(register(node)).signal("approval", value, key="ada", **options)
+
+
+def test_the_signals_of_an_operator_and_an_address_share_their_ids(node):
+    name = register(node)
+    address = node.actor_named(name, Order, key="ada").using(message_id="1")
+    address.tell(Order.place)
+    signal = partial(node.actor_operator(name).signal, "note", key="ada", message_id="1")
+    assert address.signal("note", 1, id="a") == "stored"
+    assert [signal(2, id=each)["outcome"] for each in "ab"] == ["conflict", "stored"]
+    assert address.signal("note", 3, id="b") == "conflict"
 
 
 def test_the_role_read_sees_no_name_or_value_of_an_unfit_signal(node):

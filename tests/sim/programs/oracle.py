@@ -57,8 +57,10 @@ def _wrong_cancels(attempts: list[Attempt]) -> Iterator[str]:
         yield "wrong cancel: further work has begun, and it has not landed"
     for attempt in attempts:
         limits = [span.ended for span in attempt.waits if span.ended and (span.kind == "guard" or span.outcome in _TOO_LATE)]
-        for span in attempt.waits:
-            if span.outcome == "CallCancelled" and span.kind in ("step", "ask") and any(limit < span.began for limit in limits):
+        lifts = [span.began for span in attempt.spans if span.name == "allow_cancel"]
+        for span in (each for each in attempt.waits if each.outcome == "CallCancelled" and each.kind in ("step", "ask")):
+            lifted_at = max((each for each in lifts if each < span.began), default=-1)
+            if any(lifted_at < limit < span.began for limit in limits):
                 yield f"wrong cancel: it interrupts {span}, for which it is too late"
 
 

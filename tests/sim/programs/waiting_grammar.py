@@ -73,6 +73,12 @@ SLEEPS: Final = [
 ]
 _DRAIN: Final = 'outcome = []\nwhile value := await expect("q", 100):\n    outcome.append(value)\n'
 QUEUES: Final = [_DRAIN + _THEN, _DRAIN + '    await step(f"note {value}", "breaks")\n' + _THEN]
+_HANDLED: Final = 'try:\n    await step("{}", "refuses")\nexcept Refused:\n    await step("note {}", "works")\n'
+# The sleep "open" must accept a cancel. The last step of the second program must not.
+ALLOWING: Final = [
+    _HANDLED.format("a", "a") + 'allow_cancel()\nawait nap("open", 100)\nawait step("b", "breaks")',
+    'await refuse_cancel()\nallow_cancel()\nawait nap("open", 100)\n' + _HANDLED.format("b", "b"),
+]
 # These run beside a `wait_for`, or beside a sleep.
 RIVALS: Final = [
     'nap("b", 0.5)',
@@ -125,7 +131,9 @@ def _branches() -> Iterator[str]:
 @cache
 def waiting_programs() -> list[Program]:
     found = [
-        Program(text, is_async, signals=script) for text, script in _with((*SEQUENCES, *SLEEPS), SCRIPTS) for is_async in (True, False)
+        Program(text, is_async, signals=script)
+        for text, script in _with((*SEQUENCES, *SLEEPS, *ALLOWING), SCRIPTS)
+        for is_async in (True, False)
     ]
     found += [Program(text, True, signals=script) for text, script in _with(_branches(), _FEW_SCRIPTS)]
     races = [JOINS[0].format(a='expect("q", 100)', b=f'nap("b", {seconds})') + QUEUES[0] for seconds in (0, 45)]

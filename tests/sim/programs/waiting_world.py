@@ -161,8 +161,11 @@ class WaitingWorld(World):
         if self.endings or not self.node.table.journals.find(ORDER, *self._identity[:2]):
             return
         process = self.process
+        is_allowed = any(each.name == "open" for each in self.node.table.waits.of(ORDER))
         if self._do(CancelMessage(*ORDER, TICKET)).text == CancelOutcome.REQUESTED:
             self.loop.after(LATENCY / 2, process.change, process.turn.cancel, *self._identity[:2])
+        elif is_allowed:
+            self._violations.append("answer: a cancel is refused after allow_cancel")
 
     # -- judging ----------------------------------------------------------------------------------------------------------------
 

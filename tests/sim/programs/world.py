@@ -168,6 +168,10 @@ class Calls:
         with self.watch("refuse_cancel", "guard"):
             self._node.refuse_cancel()
 
+    def allow_cancel(self) -> None:
+        with self.watch("allow_cancel"):
+            self._node.allow_cancel()
+
     def patched(self, name: str, retired: bool = False) -> object:
         with self.watch(name, "patch", "retired" * retired) as span:
             span.result = self._node.patched(name, retired=retired)

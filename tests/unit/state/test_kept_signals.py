@@ -2,8 +2,9 @@
 
 import pytest
 
+from coterie.proto.formats import FORMAT_14, FORMAT_15
 from coterie.state.durable import signals
-from coterie.state.durable.commands import SendMail
+from coterie.state.durable.commands import BEGIN_FORMAT, SendMail
 from coterie.state.durable.journal_values import SIGNALLED
 from coterie.state.durable.repairs import CancelMessage, ChangeLetters, SkipMessage
 from tests.support.cores.journals import ADA, TILL, mail_for
@@ -38,6 +39,22 @@ def test_taken_values_count_for_no_limit_and_keep_only_their_ids(calls, monkeypa
     assert "2 signals" in calls.signal(ADA, "dates", id="f")
     calls.finish(ADA)
     assert calls.left_over() == []
+
+
+@pytest.mark.parametrize("uses_before", [False, True])
+def test_the_values_from_before_an_upgrade_count_once(uses_before):
+    calls = WaitingCalls(Replica("snapshot", FORMAT_14))
+    calls.send(ADA)
+    assert [calls.signal(ADA, "dates", data) for data in (b"1", b"2")] == ["stored"] * 2
+    calls.wait_for(ADA, "dates")
+    if uses_before:
+        calls.use(ADA, "dates")
+    calls.carts.do(BEGIN_FORMAT[FORMAT_15]())
+    if not uses_before:
+        calls.use(ADA, "dates")
+    assert [calls.signal(ADA, "dates", data) for data in (b"1", b"2", b"3")] == ["stored", "stored", "conflict"]
+    calls.signal(ADA, "dates", b"3", id="a")
+    assert [calls.ending(ADA, "dates")[1], take(calls, ADA, "second"), take(calls, ADA, "third")] == [b"1", b"2", b"3"]
 
 
 def test_a_wait_that_ends_twice_takes_one_value(calls):

@@ -2,10 +2,11 @@
 
 import pytest
 
+from coterie.proto.formats import FORMAT_14, FORMAT_15
 from coterie.state.commands import BreakLock, Counted, Done, Progress
 from coterie.state.durable import signals
 from coterie.state.durable.asks import Party
-from coterie.state.durable.commands import ChangeKey, DeleteActor, FireWaits, SendMail
+from coterie.state.durable.commands import BEGIN_FORMAT, ChangeKey, DeleteActor, FireWaits, SendMail
 from coterie.state.durable.full_disks import WaitSearch
 from coterie.state.durable.journal_values import DROPPED, SIGNALLED, EventKind, Notes, SignalFit, Target
 from coterie.state.durable.messages import MAX_SIGNAL, REFUSED, Ask, Output
@@ -186,11 +187,13 @@ def test_a_dropped_value_gives_way_to_the_next_one_and_the_time_stays(away):
     assert away.ending(ADA, "second") == (SIGNALLED, b"true")
 
 
-def test_dropping_a_value_from_before_a_requeue_spares_a_new_one_with_its_number(calls):
+def test_dropping_a_value_from_before_a_requeue_spares_a_new_one_with_its_number():
+    calls = WaitingCalls(Replica("snapshot", FORMAT_14))  # In this format, a letter loses its signals.
     calls.send(ADA)
     calls.wait_for(ADA, "approval")
     calls.signal(ADA, "approval", b'"maybe"')
     calls.send(ADA, 1, **calls.give_up(ADA))
+    calls.carts.do(BEGIN_FORMAT[FORMAT_15]())
     calls.signal(ADA, "approval", number=1)
     calls.wait_for(ADA, "approval", alias="second", dropped=text_key("approval"))
     assert calls.ending(ADA, "second") == (SIGNALLED, b"true")

@@ -11,11 +11,12 @@ from coterie.cli import maintenance
 from coterie.node.maintenance.check import inspect
 from coterie.node.maintenance.salvage.losses import Loss, Unsalvageable
 from coterie.node.maintenance.salvage.waits import NO_OUTCOME
-from coterie.proto.formats import FORMAT_14
+from coterie.proto.formats import FORMAT_14, FORMAT_15
 from coterie.state.durable.asks import Party
 from coterie.state.durable.commands import BEGIN_FORMAT, FireTimers
 from coterie.state.durable.journal_entries import journal_key
 from coterie.state.durable.journal_values import DROPPED, SIGNALLED
+from coterie.state.durable.repairs import SkipMessage
 from coterie.state.durable.timers import Due
 from coterie.state.state import SharedState
 from coterie.state.tables import text_key
@@ -215,6 +216,37 @@ def test_a_lost_outcome_never_becomes_the_next_value(shop, path):
     ]
     assert shop.outcome("amount") == NO_OUTCOME
     shop.end_all()
+
+
+def take_and_skip(shop):
+    """Let "bob" take one of two values, and leave a letter with a signal and no journal."""
+    shop.do(BEGIN_FORMAT[FORMAT_15]())
+    calls = shop.calls
+    calls.signal(BOB, "click", b'"left"', id="a")
+    calls.signal(BOB, "click", b'"down"', id="b")
+    calls.use(BOB, "click")
+    for party in (Party("cart", "kim"), TILL):
+        calls.send(party, 1)
+        calls.signal(party, "note", number=1)
+        shop.do(SkipMessage(*party))
+    shop.send_outbox()
+
+
+def test_taken_signals_and_those_of_letters_are_sound_and_outlast_a_salvage(tmp_path):
+    shop = Shop(take_and_skip)
+    path = shop.store(tmp_path / "n1")
+    digest = shop.state.digest()
+    assert {each.key for each in shop.state.actors.signals["cart"]} == {"ada", "bob", "kim"}
+    assert damage_in(path) == set()
+    assert (shop.recover(path), shop.state.digest()) == ([], digest)
+
+
+def test_the_lost_outcome_of_a_taken_value_is_not_the_next_one(tmp_path):
+    shop = Shop(take_and_skip)
+    path = shop.store(tmp_path / "n1")
+    damage(path, b"Z", b'"left"')
+    shop.recover(path)
+    assert shop.state.actors.asks.outcome(BOB, text_key("click"), b"") == NO_OUTCOME
 
 
 def test_a_call_whose_wait_is_lost_with_its_entry_runs_again(shop, path):
