@@ -86,9 +86,9 @@ class Batch(msgspec.Struct, eq=False):
         self.notes().waits = [wait.stored_form for wait in self.begun if isinstance(wait, NodeWaitStart)]
         self.notes().meanings = {asked.id: asked.meaning for asked in asks}
         self.notes().meanings |= {wait.step.id: wait.meaning for wait in self.begun if isinstance(wait, NodeWaitStart) and wait.meaning}
-        self.notes().signal_ids = {
-            each.step.id: each.signal_id for each in self.begun if isinstance(each, NodeWaitStart) and each.signal_id
-        }
+        queued = [wait for wait in self.begun if isinstance(wait, NodeWaitStart) and wait.uses_queue]
+        self.notes().signal_ids = {wait.step.id: wait.signal_id for wait in queued if wait.signal_id}
+        self.notes().newer += sorted({(wait.step.topic, wait.step.seq) for wait in queued})
         return tuple(asked.ask for asked in asks)
 
 

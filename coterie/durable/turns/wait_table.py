@@ -190,6 +190,7 @@ class WaitTable:
         if isinstance(start, NodeWaitStart) and isinstance(request, NodeWaitStart):
             request.meaning = start.meaning
             request.signal_id = start.signal_id
+            request.uses_queue = start.uses_queue
         request.mark_id = mark_id
         request.is_open = True
         request.join(self)

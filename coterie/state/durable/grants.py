@@ -93,14 +93,14 @@ class Grants(dict[str, Grant]):
         needs_format_11: Callable[[Head], bool],
         has_marks: Callable[[Head], bool],
         is_strict: Callable[[Head], bool],
-        is_adopted: Callable[[Head], bool],
+        is_newer: Callable[[Head], bool],
     ) -> None:
         super().__init__()
         self._is_awaited = is_awaited
         self._needs_format_11 = needs_format_11
         self._has_marks = has_marks
         self._is_strict = is_strict
-        self._is_adopted = is_adopted
+        self._is_newer = is_newer
         self._record = record
         self._rows = rows
         self._clock = clock
@@ -153,7 +153,7 @@ class Grants(dict[str, Grant]):
     def _needs_format_15(self, head: Head) -> bool:
         for worker in self.workers.values():
             if worker.reads < FORMAT_15:
-                return self._clock.format >= FORMAT_15 and self._is_adopted(head)
+                return self._clock.format >= FORMAT_15 and self._is_newer(head)
         return False
 
     def _needs_format_14(self, head: Head) -> bool:

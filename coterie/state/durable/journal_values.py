@@ -256,6 +256,8 @@ class Notes(msgspec.Struct, array_like=True):
     signal_ids: dict[Id, Text] = {}  # From format 15 on, this has the `SignalMessage.id` of each signal in `waits` that has one.
     # From format 15 on, this names all entries of a journal whose failures `allow_cancel` has lifted. It replaces the earlier list.
     lifted: list[Got] = []
+    # From format 15 on, this lists the identities of messages that begin a wait which a process of 0.11.0 could not replay.
+    newer: list[tuple[Text, Number]] = []
 
 
 class Recorded(NamedTuple):

@@ -83,7 +83,7 @@ class Keys:
             self._needs_format_11,
             self._has_marks,
             self._is_strict,
-            self._is_adopted,
+            self._is_newer,
         )
         self._post = post
         self._clock = post.clock
@@ -143,9 +143,9 @@ class Keys:
         identity = Identity.of(next(self.rows.messages(head)).message)
         return self._post.journals.is_strict(Party(self.record.name, head.key), identity.topic, identity.seq)
 
-    def _is_adopted(self, head: Head) -> bool:
+    def _is_newer(self, head: Head) -> bool:
         identity = Identity.of(next(self.rows.messages(head)).message)
-        return self._post.journals.is_adopted(Party(self.record.name, head.key), identity.topic, identity.seq)
+        return self._post.journals.needs_format_15(Party(self.record.name, head.key), identity.topic, identity.seq)
 
     def _has_marks(self, head: Head) -> bool:
         identity = Identity.of(next(self.rows.messages(head)).message)

@@ -1,4 +1,4 @@
-"""Lets a dead letter keep the signals and the `message_id` of its message. Pure code.
+"""Lets a dead letter keep the signals and the id of its message. Pure code.
 
 From format 15 on, signals last while their message waits, has a journal, or has an open letter.
 The ticket of a failed message is settled, and a later message may take it. So a requeued message only carries a copy in a header.

@@ -259,7 +259,7 @@ class ActorReads:
     def _read_journal(self, op: str, data: bytes, reply: LightFuture) -> None:
         name, key, topic, seq = _JOURNAL.decode(data)
         journals = self._state.actors.journals
-        if op != "adopted_journal" and journals.is_adopted(Party(name, key), topic, seq):
+        if op != "adopted_journal" and journals.needs_format_15(Party(name, key), topic, seq):
             reply.fail(InvalidRequest(NEEDS_ADOPTION))  # A process of 0.11.0 repeats this read until a newer process replaces it.
         elif op in ("journal", "journal_page") and journals.is_strict(Party(name, key), topic, seq):
             reply.fail(InvalidRequest(NEEDS_STRICT))

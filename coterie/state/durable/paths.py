@@ -37,14 +37,16 @@ PACED: Final = "paced"  # The end of an adopted step has this label, since a rep
 ORPHANED: Final = "orphaned"  # The end of a wait has this label if the call has cancelled it after a failed `gather`.
 LATE: Final = "late "  # The end of a step or an ask has this label and a number if so many of asyncio's timeouts have fired before it.
 DEPARTURE_ID: Final = text_key("departure")
+NEWER_ID: Final = text_key("newer")  # A journal has this entry if a process of 0.11.0 can't continue its message.
 BEGINNINGS: Final = (EventKind.STEP, EventKind.ASK, EventKind.PATCH, *NODE_WAITS)
-# These are the labels of the six sorts of entries.
+# These are the labels of the seven sorts of entries.
 _EVENTS: Final = "events"
 _TRIES: Final = "tries"
 _DEPARTURE: Final = "departure"
 _LEFT: Final = "left"
 _CHANGES: Final = "changes"
 _LIFTED: Final = "lifted"
+_NEWER: Final = "newer"
 _decode_lifted: Final = msgspec.msgpack.Decoder(list[bytes]).decode
 _decode_changes: Final = msgspec.msgpack.Decoder(InputChanges).decode
 _decode_left: Final = msgspec.msgpack.Decoder(dict[bytes, float | None]).decode
@@ -117,6 +119,11 @@ def store_lifted(entries: Table[Entry], row: bytes, ids: list[bytes], count: int
     """Replace the list of the failures that no longer refuse a cancel."""
     entry = Entry(text_key(_LIFTED), pack(ids), MarkKind.PATH.encode(), label=_LIFTED, begun=count, since=now)
     (entries.add if entries.get(row + entry.id) is None else entries.replace)(row + entry.id, entry)
+
+
+def mark_as_newer(entries: Table[Entry], row: bytes, count: int, now: float) -> None:
+    if entries.get(row + NEWER_ID) is None:  # Its content is an empty list of events.
+        entries.add(row + NEWER_ID, Entry(NEWER_ID, pack([]), MarkKind.PATH.encode(), label=_NEWER, begun=count, since=now))
 
 
 def read_lifted(entries: Table[Entry], row: bytes) -> set[bytes]:

@@ -72,7 +72,7 @@ def value_key(outcome: Output) -> bytes:
 
 
 def pack_with_digest(row: tuple[object, ...]) -> bytes:
-    """Encode a row that ends with a digest and an id, without those that format 14 lacks."""
+    """Encode a row that ends with a digest and an id, which format 14 lacks."""
     return pack(row if row[-1] else row[:-1] if row[-2] else row[:-2])
 
 

@@ -5,7 +5,7 @@ import pytest
 from coterie.proto.formats import FORMAT_14, FORMAT_15
 from coterie.state.durable import signals
 from coterie.state.durable.commands import BEGIN_FORMAT, SendMail
-from coterie.state.durable.journal_values import SIGNALLED
+from coterie.state.durable.journal_values import SIGNALLED, Got, Notes
 from coterie.state.durable.repairs import CancelMessage, ChangeLetters, SkipMessage
 from tests.support.cores.journals import ADA, TILL, mail_for
 from tests.support.cores.keys import Replica
@@ -99,3 +99,16 @@ def test_the_signals_of_a_closed_letter_last_only_as_long_as_its_outcomes(calls,
     calls.carts.now += 31 * 86_400_000
     calls.carts.do(ChangeLetters("cart", "dismiss", 100))
     assert calls.left_over() == []
+
+
+@pytest.mark.parametrize("note", ["", "newer", "lifted"])
+def test_an_earlier_worker_gets_no_call_that_has_used_a_queue_or_allowed_a_cancel(calls, note):
+    calls.send(ADA)
+    calls.wait_for(ADA, "dates")
+    place = calls.place(ADA)
+    calls.commit(ADA, notes=Notes(newer=[place] * (note == "newer"), lifted=[Got(*place, [], False)] * (note == "lifted")))
+    calls.leave(ADA, "dates")
+    calls.carts.leave("w")
+    calls.carts.join("earlier", 10, **calls.options, reads=FORMAT_14)
+    calls.signal(ADA, "dates")
+    assert calls.carts.holder("ada") == (None if note else "earlier")
