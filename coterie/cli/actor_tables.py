@@ -76,12 +76,26 @@ def keys_view(document: Document) -> RenderableType:
         size = "-" if key["stateBytes"] is None else format_size(key["stateBytes"])
         if "rowBytes" in key:
             size += f", rows {key['rowCount']:,} ({format_size(key['rowBytes'])})"
-        condition = "\n".join([_key_condition(key), *(f"waits for {each}" for each in _callees(key))])
+        condition = "\n".join([_key_condition(key), *(f"waits for {each}" for each in _callees(key)), *_labels(key)])
         table.add_row(*map(Text, (key["key"], size, str(key["timerCount"]), str(key["waiting"]), condition)))
         facts = f"state {size}, timers {key['timerCount']}, waiting {key['waiting']}\n{condition}"
         lines += [Text(key["key"], "bold"), Padding(Text(facts), (0, 0, 0, 2))]
     keys = FirstFit(table, Group(*lines))
     return Group(keys, Text("there may be more keys: give a higher --limit, or --after", "dim")) if document["next"] else keys
+
+
+def key_count_view(document: Document) -> RenderableType:
+    """Format the document of `coterie actors keys --count`."""
+    return Text(str(document["count"]))
+
+
+def _labels(key: Document) -> list[str]:
+    return [f"{name}={value}" for name, value in key.get("labels", {}).items()]
+
+
+def _shown_facts(document: Document) -> list[tuple[str, str]]:
+    value = [("shows", format_preview(base64.b64decode(document["shown"]["data"])))] if "shown" in document else []
+    return [*value, *(("label", each) for each in _labels(document))]
 
 
 def _key_condition(key: Document) -> str:
@@ -118,7 +132,12 @@ def key_view(document: Document) -> RenderableType:
         every = f"{timer['every']:.10g} s" if timer["every"] else f"{timer.get('cron', '')} {timer.get('tz', '')}".strip()
         table.add_row(*map(Text, (timer["name"], due, every, timer["method"] or "on_receive", format_preview(data))))
     lists = Group(table if document["timers"] else Text("no timers"), *_message_lines(document), *_outcome_lines(document))
-    waits = (*_activity_facts(document), *(("waits for", each) for each in _callees(document)), *map(_wait_fact, document.get("waits", ())))
+    waits = (
+        *_shown_facts(document),
+        *_activity_facts(document),
+        *(("waits for", each) for each in _callees(document)),
+        *map(_wait_fact, document.get("waits", ())),
+    )
     if "key" not in document:
         return Group(fact_table(waits), Text(), lists) if waits else lists
     state = (

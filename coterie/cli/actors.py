@@ -6,6 +6,7 @@ import base64
 import contextlib
 import heapq
 import itertools
+import json
 import shlex
 import sys
 from collections.abc import Callable, Iterator
@@ -56,9 +57,24 @@ def actors(target: Target, output: str | None) -> None:
     print_answer({"Actors": found}, "actors_view", output)
 
 
-@actors.command("keys", epilog=examples("actors keys", "cart", "cart --stuck", "cart --largest", "cart --prefix eu/ --limit 1000"))
+def _read_labels(given: tuple[str, ...]) -> dict[str, str]:
+    labels: dict[str, str] = {}
+    for each in given:
+        name, separator, value = each.partition("=")
+        if not separator or name in labels:
+            raise click.UsageError("--label needs a name and a value, as in --label status=paid; give each name once")
+        labels[name] = value
+    return labels
+
+
+@actors.command(
+    "keys",
+    epilog=examples("actors keys", "cart", "cart --stuck", "cart --largest", "cart --prefix eu/ --limit 1000", "cart --label status=paid"),
+)
 @NAME
 @PREFIX
+@flag("label", "Only the keys that show this label. Repeat it for further labels.", variable=False, multiple=True, metavar="NAME=VALUE")
+@flag("count", "Print only the number of all such keys.", variable=False, is_flag=True)
 @flag("stuck", "Only the keys that keep failing, hang, wait long for an actor, or have an unreadable state.", variable=False, is_flag=True)
 @flag("largest", "The keys with the largest states first. This reads through all keys.", variable=False, is_flag=True)
 @flag("largest-rows", "Likewise, the keys with the most bytes in rows first.", variable=False, is_flag=True)
@@ -67,26 +83,43 @@ def actors(target: Target, output: str | None) -> None:
 @target_options("15s")
 @OUTPUT
 def list_keys(
-    target: Target, name: str, prefix: str, stuck: bool, largest: bool, largest_rows: bool, after: str, limit: int, output: str | None
+    target: Target,
+    name: str,
+    prefix: str,
+    label: tuple[str, ...],
+    count: bool,
+    stuck: bool,
+    largest: bool,
+    largest_rows: bool,
+    after: str,
+    limit: int,
+    output: str | None,
 ) -> None:
-    """List the keys of a class that have a state, timers or waiting messages."""
+    """List the keys of a class that have stored data or waiting messages."""
     if largest and largest_rows:
         raise click.UsageError("--largest and --largest-rows are two orders; give only one")
     order = "stateBytes" if largest else "rowBytes" if largest_rows else ""
+    labels = _read_labels(label)
+    search = {"labels": json.dumps(labels)} if labels else {}
     keys: list[Document] = []
     seen = 0
     with Progress() as tell:
         while True:
-            most = PAGE if order else min(PAGE, limit - len(keys))
-            page = _get(target, "actor-keys", name, prefix=prefix, stuck=str(stuck), after=after, limit=str(most))
-            keys += page["keys"]
+            most = PAGE if order or count else min(PAGE, limit - len(keys))
+            page = _get(target, "actor-keys", name, prefix=prefix, stuck=str(stuck), after=after, limit=str(most), **search)
+            if any(not labels.items() <= key.get("labels", {}).items() for key in page["keys"]):
+                raise CommandError("this node ignores labels, because it has version 0.11.0; upgrade it", REFUSED)
+            keys += [] if count else page["keys"]
             seen += len(page["keys"])
             tell("keys read", seen)
             if order:
                 keys = heapq.nlargest(limit, keys, key=lambda key: key.get(order) or 0)
             if (after := page["next"]) is None or (len(keys) >= limit and not order):
                 break
-    print_answer({"keys": keys, "next": after}, "keys_view", output)
+    if count:
+        print_answer({"count": seen}, "key_count_view", output)
+    else:
+        print_answer({"keys": keys, "next": after}, "keys_view", output)
 
 
 @actors.command("show", epilog=examples("actors show", "cart --key ada", "billing"))

@@ -18,6 +18,7 @@ from rich.text import Text
 
 from coterie.cli.actor_tables import actors_view as actors_view
 from coterie.cli.actor_tables import history_view as history_view
+from coterie.cli.actor_tables import key_count_view as key_count_view
 from coterie.cli.actor_tables import key_view as key_view
 from coterie.cli.actor_tables import keys_view as keys_view
 from coterie.cli.actor_tables import open_letters_view as open_letters_view

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import math
 import sys
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, Literal, Self, TypeVar, cast, overload
 
@@ -36,7 +36,7 @@ from coterie.durable.encoding.names import check_actor_name, check_key
 from coterie.durable.encoding.outputs import from_outside, mail_of
 from coterie.durable.encoding.replies import replies_of, reply_decoder
 from coterie.durable.encoding.signals import encode_signal, ticket_for
-from coterie.durable.following.positions import StatePosition
+from coterie.durable.following.positions import ShownPosition, StatePosition
 from coterie.durable.hints import (
     A_co,
     AddressForClass,
@@ -61,8 +61,9 @@ from coterie.sdk.shared.number_checks import UNNUMBERED, Numbers
 from coterie.state.codec import decode_result
 from coterie.state.commands import Refused, Stepped
 from coterie.state.durable.asks import Party
-from coterie.state.durable.key_queries import MAX_PAGE, decode_key, decode_key_page
+from coterie.state.durable.key_queries import decode_key
 from coterie.state.durable.messages import ID_MARGIN, ID_TIME, Mail, Output, label_in
+from coterie.state.durable.news import decode_news
 from coterie.state.durable.repairs import CancelMessage, CancelOutcome, SignalMessage, SignalOutcome
 from coterie.state.durable.replies import decode_actor, lost_to_damage, unknown_actor
 from coterie.state.durable.wait_queries import OF_MESSAGE, WaitQuery, decode_waits
@@ -228,6 +229,18 @@ class _Address(Generic[M_contra, R_co, S_co, A_co]):
 
     def _position(self) -> StatePosition[Any]:
         return StatePosition(Party(self.name, self.key), partial(read_state, self._cls), self._timeout)
+
+    def _shown_position(self, returns: object) -> ShownPosition:
+        return ShownPosition(Party(self.name, self.key), returns, self._timeout)
+
+    def _reading_shown(self, position: ShownPosition, block: bool) -> deferred.Steps:
+        """Give a position its first item. See `_read` for `block`."""
+        if (check := position.numbers.pending(self._link, self._timeout)) is not None:
+            yield check
+        link = first_call.within(self._timeout, self._link)
+        yield (read := _read(link, position.next_read().request, block))
+        news = decode_news(read.get())
+        position.take(news, bool(news.refusal) and is_declared(link, self.name))
 
     def _reading(self, found: list[bytes | None], block: bool) -> deferred.Steps:
         """Add the stored state to a list. See `_read` for `block`."""
@@ -470,6 +483,33 @@ class ActorAddress(_Address[M_contra, R_co, S_co, A_co]):
         """
         return Follower(self._link, self._position(), self._state_numbers())
 
+    @overload
+    def shown(self, returns: type[T]) -> T | None: ...
+    @overload
+    def shown(self, returns: object) -> Any: ...
+
+    def shown(self, returns: object) -> Any:
+        """Return the committed value of `self.node.show`, or None before the first one.
+
+        It follows the rules of `state`, and has its errors.
+
+        Args:
+            returns: The type of the value. `Any` gives plain JSON.
+        """
+        position = self._shown_position(returns)
+        deferred.run(self._reading_shown(position, block=True))
+        return position.pop()
+
+    @overload
+    def watch_shown(self, returns: type[T]) -> Follower[T | None]: ...
+    @overload
+    def watch_shown(self, returns: object) -> Follower[Any]: ...
+
+    def watch_shown(self, returns: object) -> Follower[Any]:
+        """Yield the result of `shown` now, and again after it has changed. See `watch`."""
+        position = self._shown_position(returns)
+        return Follower(self._link, position, position.numbers)
+
     def rows(self, rows: Rows[K, V]) -> RowReader[K, V]:
         """Return a reader for rows of this key, as in `rows(Account.entries)`."""
         return RowReader(self._link, Party(self.name, self.key), self._cls, rows, self._timeout)
@@ -572,42 +612,27 @@ class AsyncActorAddress(_Address[M_contra, R_co, S_co, A_co]):
         """Yield the state to an `async for`. See `ActorAddress.watch`."""
         return AsyncFollower(self._link, self._position(), self._state_numbers())
 
+    @overload
+    async def shown(self, returns: type[T]) -> T | None: ...
+    @overload
+    async def shown(self, returns: object) -> Any: ...
+
+    async def shown(self, returns: object) -> Any:
+        """Return the committed value of `self.node.show`. See `ActorAddress.shown`."""
+        position = self._shown_position(returns)
+        await deferred.arun(self._reading_shown(position, block=False))
+        return position.pop()
+
+    @overload
+    def watch_shown(self, returns: type[T]) -> AsyncFollower[T | None]: ...
+    @overload
+    def watch_shown(self, returns: object) -> AsyncFollower[Any]: ...
+
+    def watch_shown(self, returns: object) -> AsyncFollower[Any]:
+        """Yield the shown value to an `async for`. See `ActorAddress.watch_shown`."""
+        position = self._shown_position(returns)
+        return AsyncFollower(self._link, position, position.numbers)
+
     def rows(self, rows: Rows[K, V]) -> AsyncRowReader[K, V]:
         """Return a reader for rows of this key, as in `rows(Account.entries)`."""
         return AsyncRowReader(self._link, Party(self.name, self.key), self._cls, rows, self._timeout)
-
-
-class KeyPages:
-    """Reads the stored keys of a class, one page after the other."""
-
-    def __init__(self, link: Callable[[], Link], name: str | int | UUID, prefix: str, timeout: float) -> None:
-        given: object = prefix
-        if not isinstance(given, str):
-            raise InvalidRequest(f"the prefix is a {type(given).__name__}; give text")
-        self._link = link
-        self._name = check_actor_name(name)
-        self._prefix = check_key(prefix or None)
-        self._timeout = timeout
-
-    def _read(self, after: str) -> LightFuture[bytes]:
-        query = pack((self._name, self._prefix, after, MAX_PAGE, "stored", False))
-        return first_call.within(self._timeout, self._link).ask(StateRead("key_page", query, self._timeout), block=False)
-
-    def _keys_in(self, answer: bytes) -> tuple[list[str], str]:
-        page = decode_key_page(answer)
-        if page.refusal and not (page.refusal == unknown_actor(self._name) and is_declared(self._link(), self._name)):
-            raise InvalidRequest(page.refusal)
-        return [each.head.key for each in page.keys if each.head is not None], page.next
-
-    def __iter__(self) -> Iterator[str]:
-        after = None
-        while after != "":
-            keys, after = self._keys_in(self._read(after or "").get())
-            yield from keys
-
-    async def __aiter__(self) -> AsyncIterator[str]:
-        after = None
-        while after != "":
-            keys, after = self._keys_in(await self._read(after or ""))
-            for key in keys:
-                yield key

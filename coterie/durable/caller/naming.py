@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, overload
 
 from coterie.actors.host_process.imports import IMPORTING
@@ -13,7 +13,8 @@ if TYPE_CHECKING:
     import pykka
 
     from coterie.durable.actor import StatefulActor
-    from coterie.durable.caller.address import ActorAddress, AsyncActorAddress, KeyPages
+    from coterie.durable.caller.address import ActorAddress, AsyncActorAddress
+    from coterie.durable.caller.key_pages import KeyPages
     from coterie.durable.hints import A, Awaited, Implements, Key, M, Receives, S, T
     from coterie.sdk.link import Link
 
@@ -24,11 +25,11 @@ class _Caller:
         def _route_to_actors(self) -> tuple[Callable[[], Link], float]:
             """Return what gives the link, and the default timeout."""
 
-    def _key_pages(self, name: str | int | UUID, prefix: str) -> KeyPages:
+    def _key_pages(self, name: str | int | UUID, prefix: str, labels: Mapping[str, str] | None, after: Key | None) -> KeyPages:
         with IMPORTING:
-            from coterie.durable.caller.address import KeyPages
+            from coterie.durable.caller.key_pages import KeyPages
         link, timeout = self._route_to_actors()
-        return KeyPages(link, name, prefix, timeout)
+        return KeyPages(link, name, prefix, labels, after, timeout)
 
 
 class Naming(_Caller):
@@ -64,12 +65,22 @@ class Naming(_Caller):
         link, timeout = self._route_to_actors()
         return ActorAddress(link, name, cls, timeout, key)
 
-    def actor_keys(self, name: str | int | UUID, prefix: str = "") -> Iterator[str]:
+    def actor_keys(
+        self, name: str | int | UUID, prefix: str = "", *, labels: Mapping[str, str] | None = None, after: Key | None = None
+    ) -> Iterator[str]:
         """Iterate over the stored keys of a class that begin with `prefix`.
 
         It reads them in pages, in the order of their UTF-8. A key that is stored or deleted meanwhile may be missing.
+
+        Args:
+            labels: Only the keys that show all these labels. They match exactly, and an index finds them.
+            after: Only the keys that follow this one, such as the last key of a page.
         """
-        return iter(self._key_pages(name, prefix))
+        return iter(self._key_pages(name, prefix, labels, after))
+
+    def count_actor_keys(self, name: str | int | UUID, prefix: str = "", *, labels: Mapping[str, str] | None = None) -> int:
+        """Count the keys that `actor_keys` would yield. The time grows with their number."""
+        return sum(1 for _ in self._key_pages(name, prefix, labels, None))
 
 
 class AsyncNaming(_Caller):
@@ -97,6 +108,15 @@ class AsyncNaming(_Caller):
         link, timeout = self._route_to_actors()
         return AsyncActorAddress(link, name, cls, timeout, key)
 
-    def actor_keys(self, name: str | int | UUID, prefix: str = "") -> AsyncIterator[str]:
+    def actor_keys(
+        self, name: str | int | UUID, prefix: str = "", *, labels: Mapping[str, str] | None = None, after: Key | None = None
+    ) -> AsyncIterator[str]:
         """Iterate over the stored keys of a class. See `SupervisorRef.actor_keys`."""
-        return aiter(self._key_pages(name, prefix))
+        return aiter(self._key_pages(name, prefix, labels, after))
+
+    async def count_actor_keys(self, name: str | int | UUID, prefix: str = "", *, labels: Mapping[str, str] | None = None) -> int:
+        """Count the stored keys of a class. See `SupervisorRef.count_actor_keys`."""
+        count = 0
+        async for _ in self._key_pages(name, prefix, labels, None):
+            count += 1
+        return count

@@ -48,11 +48,11 @@ def _encoder(cls: type) -> Callable[[object], bytes]:
     return payloads.encoder(cls) if has_fields(cls) and not getattr(cls, "__parameters__", ()) else payloads.encode
 
 
-def encode_message(value: object) -> Encoded:
+def encode_message(value: object, what: str = "message") -> Encoded:
     """Encode a message without its details. Raises InvalidRequest or PayloadTooLarge."""
     name = label_of(value)
     cls: type = type(value)
-    return Encoded(limited("message", _encoder(cls)(value)), {CLASS_HEADER: name} if name else None)
+    return Encoded(limited(what, _encoder(cls)(value)), {CLASS_HEADER: name} if name else None)
 
 
 @lru_cache(maxsize=4096)

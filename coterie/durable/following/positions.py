@@ -26,9 +26,12 @@ from coterie.actors.errors import (
     Unreachable,
 )
 from coterie.durable.encoding.rows import NUMBERS, RowCodec, why_unreadable
+from coterie.durable.encoding.shown import decode_shown, shown_types
+from coterie.sdk.shared.number_checks import Numbers
 from coterie.state.durable.asks import Party
-from coterie.state.durable.news import MARK_BYTES, QUERY, News, NewsQuery
+from coterie.state.durable.news import MARK_BYTES, OF_SHOWN, QUERY, News, NewsQuery
 from coterie.state.durable.replies import unknown_actor
+from coterie.state.durable.shown import Shown
 from coterie.state.durable.user_rows import number_id
 from coterie.state.messages import StateRead
 from coterie.state.tables import pack, text_key
@@ -120,7 +123,7 @@ class Position[T_co](ABC):
             return
         is_unknown = news.refusal == unknown_actor(self.party.actor)
         # If a follower of rows has a cursor, an unknown class means that the class was deleted with its rows.
-        has_cursor = bool(self._name and self._mark)
+        has_cursor = self._name not in ("", OF_SHOWN) and bool(self._mark)
         if news.refusal and not (is_unknown and (is_declared or has_cursor)):
             raise InvalidRequest(news.refusal)
         if news.damage:
@@ -162,6 +165,29 @@ class StatePosition(Position[T_co]):
         self._stored = None
         self.has_item = False  # The item counts as taken even if this state is unreadable, since a watch may skip states.
         return self._decode(stored)
+
+
+class ShownPosition(Position[Any]):
+    """Follows a shown value by the rules of a state. Raises InvalidRequest."""
+
+    def __init__(self, party: Party, returns: object, timeout: float) -> None:
+        super().__init__(party, OF_SHOWN, timeout)
+        self._types = shown_types(returns)
+        self._stored: Shown | None = None
+
+    @property
+    def numbers(self) -> Numbers:
+        return Numbers("actor", self.party.actor, self._types.numbering)
+
+    def _accept(self, news: News) -> None:
+        self.has_item = self._revision is None or news.mark != self._mark
+        self._stored = news.shown
+
+    def pop(self) -> Any:
+        stored = self._stored
+        self._stored = None
+        self.has_item = False
+        return decode_shown(self._types, stored)
 
 
 class RowPosition(Position[FollowedRow[Any]]):

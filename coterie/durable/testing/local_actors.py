@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Literal, Protocol, Self, Unpack, cast, overload
@@ -33,7 +33,7 @@ from coterie.durable.encoding.signals import ticket_for
 from coterie.durable.hints import A, Awaited, Implements, Key, M, M_contra, R_co, Receives, S, S_co, T
 from coterie.durable.rows import Rows
 from coterie.durable.testing.local_node import RULES
-from coterie.durable.testing.local_rows import LocalFollower, LocalRowReader
+from coterie.durable.testing.local_rows import LocalFollower, LocalKeyPages, LocalRowReader
 from coterie.durable.testing.local_runner import cancel_other_tasks, no_node
 from coterie.durable.testing.scheduler import Scheduler, too_late
 from coterie.durable.testing.waiting import raise_all
@@ -157,16 +157,18 @@ class LocalActors:
         """Return the address of an actor. Its `timeout` has no effect."""
         return _LocalAddress(self, name, cls, key)
 
-    def actor_keys(self, name: str | int | UUID, prefix: str = "") -> Iterator[str]:
-        """Iterate over the stored keys of a class that begin with `prefix`."""
+    def actor_keys(
+        self, name: str | int | UUID, prefix: str = "", *, labels: Mapping[str, str] | None = None, after: Key | None = None
+    ) -> Iterator[str]:
+        """Iterate over the stored keys of a class. See `Cluster.actor_keys`."""
+        return iter(list(LocalKeyPages(self._read, name, prefix, labels, after)))
 
-        def stored(name: str) -> list[str]:
-            # This read only serves to raise `InvalidRequest` if the name belongs to no class with keys.
-            self._node.state_of(Party(name, "any"))
-            return sorted(head.key for head in self._node.table.keyed[name].rows.heads if head.version and head.key.startswith(prefix))
+    def count_actor_keys(self, name: str | int | UUID, prefix: str = "", *, labels: Mapping[str, str] | None = None) -> int:
+        """Count the keys that `actor_keys` would yield."""
+        return sum(1 for _ in self.actor_keys(name, prefix, labels=labels))
 
-        keys: list[str] = self._do(partial(stored, check_actor_name(name)))
-        return iter(keys)
+    def _read(self, op: str, data: bytes) -> LightFuture[bytes]:
+        return succeeded(self._do(lambda: self._node.read(op, data).get(timeout=0)))
 
     def publish(self, topic: str, value: object) -> None:
         """Send a record to the actors whose `topics` match."""
@@ -346,14 +348,17 @@ class _LocalAddress(ActorAddress[M_contra, R_co, S_co]):
         waits: list[CallWait] = self._actors._do(partial(self._actors._node.waits_of, Party(self.name, self.key), ticket))
         return waits
 
-    def _read(self, op: str, data: bytes) -> LightFuture[bytes]:
-        return succeeded(self._actors._do(lambda: self._actors._node.read(op, data).get(timeout=0)))
-
     def watch(self) -> Follower[Any]:
-        return LocalFollower(self._read, self._position())
+        return LocalFollower(self._actors._read, self._position())
+
+    def shown(self, returns: object) -> Any:
+        return next(self.watch_shown(returns))
+
+    def watch_shown(self, returns: object) -> Follower[Any]:
+        return LocalFollower(self._actors._read, self._shown_position(returns))
 
     def rows(self, rows: Rows[K, V]) -> RowReader[K, V]:
-        return LocalRowReader(self._read, Party(self.name, self.key), self._cls, rows)
+        return LocalRowReader(self._actors._read, Party(self.name, self.key), self._cls, rows)
 
     def state(self) -> S_co:
         return cast(S_co, read_state(self._cls, self._actors._do(partial(self._actors._node.state_of, Party(self.name, self.key)))))

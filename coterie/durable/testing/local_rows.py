@@ -1,9 +1,10 @@
-"""Rows, followers and watches for the test helpers."""
+"""Rows, keys, followers and watches for the test helpers."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from typing import Any
+from uuid import UUID
 
 from msgspec.structs import replace
 
@@ -11,8 +12,10 @@ from coterie.actors.errors import InvalidRequest
 from coterie.actors.runtime import LightFuture
 from coterie.durable.call.rows import K, Reading, V
 from coterie.durable.caller.followers import Follower
+from coterie.durable.caller.key_pages import KeyPages
 from coterie.durable.caller.rows import RowReader
 from coterie.durable.following.positions import FollowedRow, Position, T_co
+from coterie.durable.hints import Key
 from coterie.durable.rows import Rows, codecs_for
 from coterie.durable.testing.local_node import LocalNode
 from coterie.durable.testing.local_runner import no_node
@@ -67,6 +70,18 @@ class LocalFollower(Follower[T_co]):
         if not (self._is_closed or self._position.has_item):
             raise TimeoutError("nothing new has come, and local actors are idle between the test's calls; send a message first")
         return super()._item()
+
+
+class LocalKeyPages(KeyPages):
+    def __init__(self, read: Read, name: str | int | UUID, prefix: str, labels: Mapping[str, str] | None, after: Key | None) -> None:
+        super().__init__(no_node, name, prefix, labels, after, 1.0)
+        self._ask_node = read
+
+    def _ask(self, op: str, data: bytes) -> LightFuture[bytes]:
+        return self._ask_node(op, data)
+
+    def _is_declared(self) -> bool:
+        return False
 
 
 class LocalRowReader(RowReader[K, V]):

@@ -58,6 +58,7 @@ class LeavingWaits(WaitTable):
         # The method may have acted on its latest outcomes, for example by stopping a wait, which must not begin again.
         if self._recorder.has_events:
             self._bind()
+        self._showing.store()
         self._store_left()
         awaited = [*self._in[TrackedPhase.ASKING], *self._in[TrackedPhase.WAITING]]
         return Got(self._message.topic, self._message.seq, [each.start.entry_id for each in awaited], False)

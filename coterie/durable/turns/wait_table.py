@@ -23,6 +23,7 @@ from coterie.durable.turns.commits import Batch
 from coterie.durable.turns.cursor import Cursor
 from coterie.durable.turns.idling import IdleTurn, Idling
 from coterie.durable.turns.path_recorder import Recorder
+from coterie.durable.turns.showing import Showing
 from coterie.durable.turns.surroundings import Surroundings
 from coterie.durable.turns.tracked_wait import Tracked, TrackedPhase
 from coterie.durable.turns.wait_limits import Allowance
@@ -82,6 +83,7 @@ class WaitTable:
         self._cursor = cursor
         self._recorder = Recorder(turn.batch, self._now, message, began, bool(cursor.path.events) and not cursor.is_paced)
         self._recorder.gate = CancelGate(cursor.path)
+        self._showing = Showing(turn.batch)
         self.blocks = blocks
 
         self._tracked: dict[Wait, Tracked] = {}  # All waits of the attempt, by their `start`.
@@ -218,6 +220,7 @@ class WaitTable:
     def _bind(self) -> None:
         self._has_timeout |= self._recorder.has_unbound(TIMEOUTS)
         self._recorder.bind()
+        self._showing.store()
 
     def _store(self, tries: Tries | None = None, departure: Departure | None = None, left: dict[bytes, float] | None = None) -> None:
         now = self._now()

@@ -66,6 +66,7 @@ from coterie.state.durable.journal_values import (
 )
 from coterie.state.durable.messages import Identity, Output, size_of
 from coterie.state.durable.paths import LATE, ORPHANED, failure_id
+from coterie.state.durable.shown import Shown
 from coterie.state.durable.signals import value_key
 
 _METHOD_HAS_ENDED: Final = "the method that made this ask or step has ended"
@@ -293,6 +294,20 @@ class Waits(OvertakenWaits):
             self._recorder.gate.lift()
         self._advance()
 
+    def show(self, shown: Shown) -> None:
+        """Take a value, except in a replay, or from the `finally` of an ended attempt."""
+        self._note_woken()
+        if self._cursor.is_done and not self._is_ending:
+            self._showing.take(shown, self._now())
+        self._advance()
+
+    def _store_shown(self) -> None:
+        """Store a value that no further beginning has taken along."""
+        if not self._recorder.has_events:
+            self._showing.store()
+        elif self._is_settled(next(iter(self._open.values()))):
+            self._bind()
+
     # -- deciding what happens next ---------------------------------------------------------------------------------------------
 
     def _note_activity(self) -> None:
@@ -320,6 +335,8 @@ class Waits(OvertakenWaits):
         if self._cursor.is_done and not self._is_ending:
             self._recorder.store_lifts()
             self._begin_held()
+            if self._showing.is_due and self._open:
+                self._store_shown()
             if self._is_cancelled:
                 self._land_cancel()
         if not self._is_ending:
@@ -650,7 +667,7 @@ class Waits(OvertakenWaits):
     def wake_at(self) -> float:
         if self._is_ending:  # Only a coroutine that hangs in a step is still interrupted.
             return self.give_up_at
-        due_at = min(self._deadlines.first, self._alarms.first, self._idling.check_at)
+        due_at = min(self._deadlines.first, self._alarms.first, self._idling.check_at, self._showing.due_at if self._open else math.inf)
         return min(due_at, self.depart_at, self._leave_at) if self._may_end_early else due_at
 
     def flush(self) -> None:
@@ -658,6 +675,7 @@ class Waits(OvertakenWaits):
         now = self._now()
         for wait in [*self._deadlines.take_due(now), *self._alarms.take_due(now)]:
             self._review(wait)
+        self._showing.check(now)
         self._advance()
         if now >= self._idling.check_at:
             self._idling.check()
@@ -684,6 +702,7 @@ class Waits(OvertakenWaits):
         self._note_woken()
         self._has_method_ended = True
         self._recorder.drop_results()
+        self._showing.store()
         for answer in self._last_answers:
             answer.request.is_open = False
         self._end_all(error)

@@ -26,7 +26,7 @@ from coterie.proto.errors import WireError
 
 # Importing `state` loads the declarations of all tables.
 from coterie.state import state as _state  # noqa: F401
-from coterie.state.durable import asks, journal_entries, letters, mailbox, node_waits, receipts, timers
+from coterie.state.durable import asks, journal_entries, letters, mailbox, node_waits, receipts, shown_values, timers
 from coterie.state.durable import key_tables as key_rows
 from coterie.state.durable.key_tables import mail_key, row_key
 from coterie.state.durable.keys import decode_row
@@ -289,6 +289,11 @@ def _targets_of_keys(kind: Kind[Any], key: bytes, row: Any) -> Targets:
             yield key_rows.HEADS.letter + key[1:], None
         case key_rows.LINES:
             yield key_rows.HEADS.letter + actor + row_key(row.key), None
+        case shown_values.SHOWN if row.key:
+            yield key_rows.HEADS.letter + actor + row_key(row.key), None
+            yield from ((shown_values.LABELS.letter + actor + each, None) for each in shown_values.label_rows(row.key, row.shown.labels))
+        case shown_values.LABELS:
+            yield shown_values.SHOWN.letter + actor + text_key(row), None
         case timers.TIMERS:
             if row.key:
                 yield key_rows.HEADS.letter + actor + row_key(row.key), None
@@ -309,6 +314,8 @@ def _targets_of_keys(kind: Kind[Any], key: bytes, row: Any) -> Targets:
 def _targets_of_head(actor: bytes, head: key_rows.Head) -> Targets:
     if head.version:
         yield key_rows.STATES.letter + actor + row_key(head.key), None
+    if head.shows:
+        yield shown_values.SHOWN.letter + actor + text_key(head.key), None
     if head.error:
         yield key_rows.STUCK.letter + actor + row_key(head.key), pack(head.key)
     if head.waiting:

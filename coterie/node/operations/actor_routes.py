@@ -176,12 +176,17 @@ def _state(node: Node, query: Document) -> Procedure[Document]:
 
 
 def _keys(node: Node, query: Document) -> Procedure[Document]:
-    read, whole, with_rows = actors_api.read_keys(query)
+    read, whole = actors_api.read_keys(query)
     as_lines = bool(optional(_fields(query, "asLines"), "asLines", switch))
-    page = actors_api.keys_document((yield node.read(read)), whole, with_rows, as_lines)
+    page = actors_api.keys_document((yield node.read(read)), whole, as_lines)
     if whole and not optional(_fields(query, "knowsRows"), "knowsRows", switch) and any("rowCount" in key for key in page["keys"]):
         remedy = "use `coterie actors export`, or pass knowsRows=true and read /actor-rows"
         raise InvalidRequest(f"some keys have rows, which this export would leave out; {remedy}")
+    # The export of 0.11.0 would drop these fields without a word.
+    shows = whole and any("shown" in key or "labels" in key for key in page["keys"])
+    if shows and not optional(_fields(query, "knowsShown"), "knowsShown", switch):
+        remedy = "use `coterie actors export` of 0.12.0 or later, or pass knowsShown=true"
+        raise InvalidRequest(f"some keys have shown values or labels, which this export would leave out; {remedy}")
     return page
 
 

@@ -14,6 +14,7 @@ from coterie.actors.messages import Applied
 from coterie.actors.runtime.arguments import switch
 from coterie.node.operations.key_lines import usual_line
 from coterie.node.operations.shown_rows import rows_document
+from coterie.node.operations.shown_values import labels_in, shown_document
 from coterie.node.operations.shown_waits import wait_document
 from coterie.node.operations.state_api import revision_of
 from coterie.proto.packing import pack
@@ -30,7 +31,6 @@ from coterie.state.durable.key_queries import (
     KeyReport,
     Outcome,
     decode_key_details,
-    decode_key_page,
     decode_keys_with_rows,
     needs_retry,
     retry_time,
@@ -101,7 +101,7 @@ def read_key(query: Document) -> StateRead:
 
 
 def key_document(answer: bytes) -> Document:
-    report, outcomes, has_more, activity, pages, _, waits = decode_key_details(answer)
+    report, outcomes, has_more, activity, pages, _, waits, showing = decode_key_details(answer)
     if report.refusal:
         raise refusal(report.refusal)
     summary = _summary(report) if report.head is not None else {"key": None, "waitsFor": _callees(report)}
@@ -111,7 +111,7 @@ def key_document(answer: bytes) -> Document:
         "revision": revision_of_state(report.state),
         "waits": [wait_document(each) for each in waits],
     }
-    return summary | _rows(report, pages) | _contents(report) | _activity(activity) | details
+    return summary | _rows(report, pages) | _contents(report) | _activity(activity) | details | shown_document(showing)
 
 
 def _activity(activity: Activity) -> Document:
@@ -164,33 +164,34 @@ def outcome_document(outcome: Outcome) -> Document:
     }
 
 
-@named("actor", "prefix", "after", "limit", "stuck", "whole", "firstRows", name="actor")
-def read_keys(query: Document) -> tuple[StateRead, bool, bool]:
-    """Convert the query of GET /actor-keys. Also returns `whole` and `firstRows`."""
+@named("actor", "prefix", "after", "limit", "stuck", "whole", "firstRows", "labels", name="actor")
+def read_keys(query: Document) -> tuple[StateRead, bool]:
+    """Convert the query of GET /actor-keys. Also returns `whole`."""
     limit = str(query.get("limit") or 100)
     if not (limit.isascii() and limit.isdigit() and len(limit) < 20 and 1 <= int(limit) <= MAX_PAGE):
         raise InvalidRequest(f"limit={shown(limit)}: give a whole number from 1 to {MAX_PAGE}")
     which = "stuck" if optional(query, "stuck", switch) else "all"
     whole = bool(optional(query, "whole", switch))
     with_rows = whole and bool(optional(query, "firstRows", switch))
-    fields = name_of(query), text_of(query, "prefix"), text_of(query, "after"), int(limit), which, whole, with_rows
-    return StateRead("key_page", pack(fields)), whole, with_rows
+    fields = name_of(query), text_of(query, "prefix"), text_of(query, "after"), int(limit), which, whole, with_rows, True, labels_in(query)
+    return StateRead("key_page", pack(fields)), whole
 
 
-def keys_document(answer: bytes, whole: bool, with_rows: bool, as_lines: bool) -> Document:
+def keys_document(answer: bytes, whole: bool, as_lines: bool) -> Document:
     """Convert a page of keys. With `as_lines`, a usual key is only its exported line."""
-    page, rows = decode_keys_with_rows(answer) if with_rows else (decode_key_page(answer), {})
+    page, rows, showing = decode_keys_with_rows(answer)
     if page.refusal:
         raise InvalidRequest(page.refusal)
     keys: list[Document] = []
     for report in page.keys:
         if not whole:
-            keys.append(_summary(report))
+            key = _summary(report)
+            keys.append(key | shown_document(showing.get(key["key"])))
         elif as_lines and (line := usual_line(report)) is not None:
             keys.append({"line": line})
         else:
             key = _summary(report)
-            keys.append(key | _contents(report) | _rows(report, rows.get(key["key"])))
+            keys.append(key | _contents(report) | _rows(report, rows.get(key["key"])) | shown_document(showing.get(key["key"])))
     return {"keys": keys, "next": page.next or None}
 
 

@@ -20,6 +20,7 @@ _DATA: Final = frozenset({"put", "delete"})  # These commands write the applicat
 _LEFT_OUT: Final = frozenset({"time", "action", "step_bytes", "history"})  # These fields add nothing to the log record and the route.
 # A key of an actor is often personal data, which must not outlast its deletion.
 _WITH_KEYS: Final = frozenset({"change_key", *ops_in(repairs)})
+_LEFT_OUT_OF_KEYS: Final = frozenset({"most", "keyed", "shelves", "stamp", "shown"})  # These fields are details, or hold the data of keys.
 
 
 def log_act(node: str, route: str, message: Any, caller: str, answer: Mapping[str, Any]) -> None:
@@ -29,7 +30,7 @@ def log_act(node: str, route: str, message: Any, caller: str, answer: Mapping[st
     encoded = msgpack.unpackb(message.data) if isinstance(message, StateBatch) else [(message.op, message.data)]
     fields = [(name, value) for op, data in encoded for name, value in decode(op, data)._asdict().items()]
     if any(op in _WITH_KEYS for op, _ in encoded):
-        fields = [(name, _masked(name, value)) for name, value in dict(fields).items() if name not in ("most", "keyed", "shelves", "stamp")]
+        fields = [(name, _masked(name, value)) for name, value in dict(fields).items() if name not in _LEFT_OUT_OF_KEYS]
         fields += [("afresh", ("action", "afresh") in fields)]
         answer = {name: _masked(name, value) for name, value in answer.items() if name not in ("next", "through", "before", "notice")}
     target = " ".join(f"{name}={_shown(value)}" for name, value in fields if value and name not in _LEFT_OUT)

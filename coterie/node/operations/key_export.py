@@ -13,7 +13,7 @@ from coterie.state.durable.key_queries import MAX_PAGE
 from coterie.state.durable.row_queries import PAGE_BYTES, PAGE_ROWS
 
 ATTEMPTS: Final = 3  # The export makes this many attempts to read the rows of a key that keeps changing them.
-_SWITCHES: Final = dict.fromkeys(("whole", "knowsRows", "firstRows", "asLines"), "true")
+_SWITCHES: Final = dict.fromkeys(("whole", "knowsRows", "knowsShown", "firstRows", "asLines"), "true")
 
 
 class Get(Protocol):
@@ -69,7 +69,7 @@ class Export:
         self.lost += "lost" in key
         self.damaged += any(shelf["lost"] for shelf in key.get("rows", ()))
         self.inconsistent += not is_consistent
-        is_stored = key["data"] is not None or key["timers"] or "lost" in key or "rows" in key
+        is_stored = key["data"] is not None or key["timers"] or any(field in key for field in ("lost", "rows", "shown", "labels"))
         return [write_line(key, self._timers(key), is_consistent)] if is_stored else []
 
     def _with_rows(self, key: Document) -> Iterator[list[bytes]]:

@@ -96,7 +96,10 @@ def import_request(name: str, data: bytes, overwrite: bool, drop_rows: bool, sta
     if rows:
         commands.append(StageRows(name, stamp, _as_changes(rows), overwrite))
     if keys:
-        commands.append(ImportKeys(name, [line.imported for line in keys], overwrite, shelves or None, stamp if shelves else ""))
+        shown = {line.imported.key: line.shown for line in keys if line.shown is not None}
+        commands.append(
+            ImportKeys(name, [line.imported for line in keys], overwrite, shelves or None, stamp if shelves else "", shown or None)
+        )
     return request_encoded(list(map(encode, commands)), None)
 
 

@@ -35,6 +35,7 @@ from coterie.state.durable.messages import (
 )
 from coterie.state.durable.repairs import ImportedKey, ImportedShelf
 from coterie.state.durable.row_values import MAX_ROW_ID, MAX_SHELVES
+from coterie.state.durable.shown import Shown, check_labels
 from coterie.state.durable.user_rows import TEXT, number_id
 from coterie.state.jobs import schedules
 from coterie.transport.escaping import escaped_json
@@ -93,6 +94,11 @@ class _Row(msgspec.Struct, forbid_unknown_fields=True):
     value: Raw
 
 
+class _Shown(msgspec.Struct, forbid_unknown_fields=True, rename={"cls": "class"}):
+    value: Raw
+    cls: Annotated[str, Meta(max_length=4096)] | None = None
+
+
 class _AnyLine(msgspec.Struct):
     of: Raw = Raw()  # Only the line of a row has this field.
 
@@ -104,6 +110,8 @@ class _Line(msgspec.Struct, forbid_unknown_fields=True):
     timers: Annotated[list[_Timer], Meta(max_length=MAX_TIMERS)] = []
     rows: dict[str, _Shelf] | None = None
     inconsistent: bool = False
+    shown: _Shown | None = None
+    labels: dict[str, str] | None = None
 
 
 class _UsualArgument(msgspec.Struct, forbid_unknown_fields=True):
@@ -129,6 +137,7 @@ class _UsualLine(msgspec.Struct, forbid_unknown_fields=True):
 class KeyLine(NamedTuple):
     imported: ImportedKey
     shelves: dict[str, ImportedShelf] | None  # The field is None if the line says nothing about rows.
+    shown: Shown | None = None
 
 
 class RowLine(NamedTuple):
@@ -163,6 +172,11 @@ def write_line(key: Document, timers: Iterable[Document], is_consistent: bool = 
     state = b"" if key["data"] is None else b',"state":' + state_as_json(base64.b64decode(key["data"]))
     state += b',"lost":true' if "lost" in key else b""
     state += b"" if is_consistent else b',"inconsistent":true'
+    if "shown" in key:
+        value = state_as_json(base64.b64decode(key["shown"]["data"]))
+        state += b',"shown":{"class":%b,"value":%b}' % (_compact(key["shown"]["class"]), value)
+    if "labels" in key:
+        state += b',"labels":' + _compact(key["labels"])
     if "rows" in key:
         state += b',"rows":' + _compact({shelf["name"]: _written_shelf(shelf) for shelf in key["rows"]})
     return b'{"key":%b%b,"timers":[%b]}\n' % (_compact(key["key"]), state, b",".join(map(_written_timer, timers)))
@@ -171,11 +185,12 @@ def write_line(key: Document, timers: Iterable[Document], is_consistent: bool = 
 def usual_line(report: KeyReport) -> str | None:
     """Return what `write_line` would write for a key, or None if the key is unusual.
 
-    A usual key has no rows and no waiting messages. Its timers call methods, and have no `cron`. Its values need no escapes and no tags.
+    A usual key has no rows and no waiting messages, and shows nothing.
+    Its timers call methods, and have no `cron`. Its values need no escapes and no tags.
     """
     head = report.head
     state = report.state
-    if head is None or head.shelves or head.waiting or report.next_timer or state is None or not _is_usual_value(state):
+    if head is None or head.shelves or head.shows or head.waiting or report.next_timer or state is None or not _is_usual_value(state):
         return None
     timers = [_usual_timer(timer) for timer in report.timers]
     if None in timers:
@@ -297,13 +312,27 @@ def read_any_line(compact: bytes) -> KeyLine | RowLine:
         return _read_row(key, line)
     if line.lost and line.state:
         raise ValueError('it has both "state" and "lost"')
-    if not (line.lost or line.state or line.timers):  # Overwriting with such a line would delete the key.
+    if not (line.lost or line.state or line.timers or line.shown or line.labels):  # Overwriting with such a line would delete the key.
         raise ValueError('it has neither "state" nor "timers"')
     if len({timer.name for timer in line.timers}) < len(line.timers):
         raise ValueError("two of its timers have the same name")
     state = state_from_compact(bytes(line.state))[1] if line.state else None
     _check_size("its state", state or b"", MAX_GROWN_STATE)
-    return KeyLine(ImportedKey(key, NO_STATE if line.lost else state, tuple(map(_read_timer, line.timers))), _read_shelves(line))
+    return KeyLine(
+        ImportedKey(key, NO_STATE if line.lost else state, tuple(map(_read_timer, line.timers))), _read_shelves(line), _read_shown(line)
+    )
+
+
+def _read_shown(line: _Line) -> Shown | None:
+    try:
+        labels = check_labels(line.labels)
+    except InvalidRequest as error:
+        raise ValueError(str(error)) from None
+    if line.shown is None:
+        return Shown(labels=labels) if labels else None
+    data = state_from_compact(bytes(line.shown.value))[1]
+    _check_size("its shown value", data, MAX_DATA)
+    return Shown(data, line.shown.cls or "", labels)
 
 
 def _read_row(key: str, line: _Row) -> RowLine:

@@ -61,6 +61,7 @@ QUERIES: Final[dict[str, Role]] = {
     **dict.fromkeys(("grants", "key", "key_details", "key_page", "orders", "open_letters", "latest_letters", "letter_fates"), Role.OPERATE),
     **dict.fromkeys(("pending_work", "pending_timers", "ask_queues", "awaited_keys", "stuck_callees", "contested", "rows"), Role.OPERATE),
     "news": Role.OPERATE,
+    "labelled_keys": Role.OPERATE,
     "history": Role.OPERATE,
     "open_calls": Role.OPERATE,
     "method_totals": Role.OPERATE,

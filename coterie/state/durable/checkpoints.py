@@ -51,6 +51,8 @@ def checkpoint(table: ActorTable, command: Checkpoint, index: int) -> Result:
     _note(table, actor, command, index)
     if command.state is not None:
         table.store(actor, command.state)
+    if command.notes is not None and command.notes.shown is not None and table.format >= FORMAT_15:
+        table.shown[actor.name].put("", command.notes.shown)
     table.receipts.counters.budget = command.reply_bytes
     # A checkpoint may expire more tickets than it has handled messages, so old tickets go faster than new tickets come.
     table.receipts.note_commit(16 + 2 * max(0, command.handled - actor.handled))

@@ -51,7 +51,7 @@ def delete(table: ActorTable, command: DeleteActor, index: int) -> Result:
     del table.asks.answers[name], table.asks.kept[name], table.asks.waiters[name], table.journals[name], table.open_letters[name]
     table.keyed.pop(name, None)
     table.stirred.pop(name, None)  # This command may have begun a format, which stirs every class with keys.
-    del table.calls[name], table.histories[name], table.signals[name], table.waits[name]
+    del table.calls[name], table.histories[name], table.signals[name], table.waits[name], table.shown[name]
     table.uncounted.discard(name)
     table.unreviewed.discard(name)
     table.schedule.unreviewed.pop(name, None)

@@ -12,6 +12,7 @@ import msgspec
 from msgspec import Meta
 
 from coterie.state.durable.messages import Id, Message, Name, Number, Output, Plan, SignalData, Text, Ticket, Timeout
+from coterie.state.durable.shown import Shown
 
 MAX_ASKS: Final = 20_000  # One message can make at most this many asks and steps.
 UNDO_WAITS: Final = 100  # A strict message that has reached that limit may begin so many further waits, to undo its work.
@@ -258,6 +259,7 @@ class Notes(msgspec.Struct, array_like=True):
     lifted: list[Got] = []
     # From format 15 on, this lists the identities of messages that begin a wait which a process of 0.11.0 could not replay.
     newer: list[tuple[Text, Number]] = []
+    shown: Shown | None = None  # From format 15 on, this replaces what the key or the named actor shows.
 
 
 class Recorded(NamedTuple):

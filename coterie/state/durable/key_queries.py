@@ -27,6 +27,7 @@ from coterie.state.durable.messages import OVERHEAD, UNTIL_RETRY, Message, size_
 from coterie.state.durable.operations import progress_of_first
 from coterie.state.durable.replies import unknown_actor, wrong_address
 from coterie.state.durable.row_queries import PAGE_ROWS, RowPage, first_pages
+from coterie.state.durable.shown import Labels, Shown
 from coterie.state.durable.table import ActorTable
 from coterie.state.durable.timers import Timer, Timers, timer_key
 from coterie.state.durable.wait_queries import ShownWait, some_waits
@@ -34,7 +35,7 @@ from coterie.state.durable.waiting_calls import WaitingCalls
 from coterie.state.tables import END, text_key
 
 _OF_CALLS: Final = (ask_queues.QUERY, awaited_keys.QUERY, resting_callees.QUERY, stuck_callees.QUERY)
-QUERIES: Final = ("key", "key_details", "key_page", "unnumbered", *_OF_CALLS)
+QUERIES: Final = ("key", "key_details", "key_page", "labelled_keys", "unnumbered", *_OF_CALLS)
 MAX_PAGE: Final = 1000  # One read scans at most this many keys.
 MAX_TIMERS: Final = 1000  # One report lists at most this many timers.
 FEW_TIMERS: Final = 8  # A page reads this many timers of a key at once, before it knows their size.
@@ -112,6 +113,7 @@ class KeyDetails(NamedTuple):
     rows: dict[str, RowPage] | None = None
     has_remains: bool = False  # This is true if the key still has deleted rows that await removal, or rows of an unfinished import.
     waits: tuple[ShownWait, ...] = ()
+    shown: Shown | None = None
 
 
 class KeyPage(NamedTuple):
@@ -126,6 +128,23 @@ class KeysWithRows(NamedTuple):
     page: KeyPage
     # This maps a key and a collection's name to the rows. It has only the keys whose rows fit into one page.
     rows: dict[str, dict[str, RowPage]]
+    shown: dict[str, Shown]  # This has what the keys show. Only a whole page has the values beside the labels.
+
+
+class LabelQuery(NamedTuple):
+    name: str
+    labels: Labels
+    prefix: str = ""
+    after: str = ""
+    most: Annotated[int, msgspec.Meta(ge=1, le=MAX_PAGE)] = MAX_PAGE
+
+
+class LabelledKeys(NamedTuple):
+    """A `KeyPage` that only reads the index of labels."""
+
+    keys: list[str]
+    next: str = ""
+    refusal: str = ""
 
 
 class _PageQuery(NamedTuple):
@@ -136,6 +155,8 @@ class _PageQuery(NamedTuple):
     which: Which
     whole: bool  # If this is true, the answer includes states and timers.
     with_rows: bool = False  # If this is true, the answer is a `KeysWithRows`.
+    with_shown: bool = False  # Likewise.
+    labels: Labels | None = None  # The page has only the keys with all these labels.
 
 
 class _KeyQuery(NamedTuple):
@@ -148,18 +169,32 @@ class _KeyQuery(NamedTuple):
 
 _KEY: Final = msgspec.msgpack.Decoder(_KeyQuery)
 _PAGE: Final = msgspec.msgpack.Decoder(_PageQuery)
+_LABELLED: Final = msgspec.msgpack.Decoder(LabelQuery)
 _NUMBERS: Final = msgspec.msgpack.Decoder(list[tuple[int, str]])
 Unnumbered = tuple[int, list[tuple[int, str]]]
 decode_unnumbered: Final = msgspec.msgpack.Decoder(Unnumbered).decode
 decode_key: Final = msgspec.msgpack.Decoder(KeyReport).decode
 decode_key_details: Final = msgspec.msgpack.Decoder(KeyDetails).decode
 decode_key_page: Final = msgspec.msgpack.Decoder(KeyPage).decode
+decode_labelled_keys: Final = msgspec.msgpack.Decoder(LabelledKeys).decode
 decode_keys_with_rows: Final = msgspec.msgpack.Decoder(KeysWithRows).decode
 
 
 def answer(
     table: ActorTable, op: str, data: bytes, wall: float = 0.0
-) -> KeyReport | KeyDetails | KeyPage | KeysWithRows | Unnumbered | ask_queues.Queues | awaited_keys.Demand | list[str] | int | None:
+) -> (
+    KeyReport
+    | KeyDetails
+    | KeyPage
+    | KeysWithRows
+    | LabelledKeys
+    | Unnumbered
+    | ask_queues.Queues
+    | awaited_keys.Demand
+    | list[str]
+    | int
+    | None
+):
     """Raises msgspec.DecodeError."""
     if op == ask_queues.QUERY:
         return ask_queues.answer(table, data)
@@ -175,9 +210,14 @@ def answer(
         return _details(table, _KEY.decode(data))
     if op == "key":
         return _key(table, *_KEY.decode(data)[:4])
+    if op == "labelled_keys":
+        return _labelled(table, _LABELLED.decode(data))
     query = _PAGE.decode(data)
-    page = _page(table, wall, query)
-    return KeysWithRows(page, dict(_rows_in(table, query.name, page))) if query.with_rows else page
+    shown: dict[str, Shown] = {}
+    page = _page(table, wall, query, shown)
+    if not (query.with_rows or query.with_shown):
+        return page
+    return KeysWithRows(page, dict(_rows_in(table, query.name, page)) if query.with_rows else {}, shown)
 
 
 def needs_retry(head: Head) -> bool:
@@ -219,7 +259,7 @@ def _details(table: ActorTable, query: _KeyQuery) -> KeyDetails:
         skips_by_id=not table[query.name].topics,
     )
     details = KeyDetails(report, sorted(found[:MAX_OUTCOMES], key=lambda each: each[:3]), len(found) > MAX_OUTCOMES, activity)
-    details = details._replace(waits=tuple(some_waits(table, Party(query.name, query.key))))
+    details = details._replace(waits=tuple(some_waits(table, Party(query.name, query.key))), shown=table.shown[query.name].get(query.key))
     if not query.key:
         return details
     user = table.keyed[query.name].rows.user
@@ -363,17 +403,39 @@ def _size_of(timer: Timer) -> int:
     return OVERHEAD + len(timer.key) + len(timer.name) + len(timer.data)
 
 
-def _page(table: ActorTable, wall: float, query: _PageQuery) -> KeyPage:
-    name, prefix, after, most, which, whole, with_rows = query
+def _lacks_keys(table: ActorTable, name: str) -> str:
+    return f'the actor {name!r} has no keys; it was not registered with each="key"' if name in table else unknown_actor(name)
+
+
+def _labelled(table: ActorTable, query: LabelQuery) -> LabelledKeys:
+    if (keys := table.keyed.get(query.name)) is None:
+        return LabelledKeys([], refusal=_lacks_keys(table, query.name))
+    if not query.labels:
+        return LabelledKeys([], refusal="the search has no labels; give at least one")
+    return LabelledKeys(*keys.shown.find(*query[1:]))
+
+
+def _page(table: ActorTable, wall: float, query: _PageQuery, shown: dict[str, Shown]) -> KeyPage:
+    """Read a page. With `with_shown`, also add what its keys show to `shown`."""
+    name, prefix, after, most, which, whole, with_rows, with_shown, labels = query
     if (keys := table.keyed.get(name)) is None:
-        return KeyPage(
-            [], refusal=f'the actor {name!r} has no keys; it was not registered with each="key"' if name in table else unknown_actor(name)
-        )
+        return KeyPage([], refusal=_lacks_keys(table, name))
     found = []
     size = 0
-    heads = _stuck(table, keys, prefix, after, wall) if which == "stuck" else keys.rows.listed(prefix, after, False)
+    next_key = ""
+    if which == "stuck":
+        heads = _stuck(table, keys, prefix, after, wall)
+    elif labels:
+        matches, next_key = keys.shown.find(labels, prefix, after, most)
+        heads = map(keys.rows.head, matches)
+    else:
+        heads = keys.rows.listed(prefix, after, False)
     for seen, head in enumerate(heads, 1):
-        if head.key.startswith(prefix) and (which != "stored" or head.version or head.timers):
+        lacks_labels = which == "stuck" and labels and not keys.shown.has_labels(head.key, labels)
+        if head.key.startswith(prefix) and (which != "stored" or head.is_stored) and not lacks_labels:
+            if with_shown and head.shows and (stored := keys.shown.get(head.key)) is not None:
+                shown[head.key] = stored if whole else Shown(labels=stored.labels)
+                size += stored.size
             if whole:
                 report = _whole_report(keys, head)
                 size += len(report.state or b"") + sum(map(_size_of, report.timers))
@@ -386,7 +448,7 @@ def _page(table: ActorTable, wall: float, query: _PageQuery) -> KeyPage:
             found.append(report)
         if seen == most or size >= PAGE_BYTES:
             return KeyPage(found, head.key)
-    return KeyPage(found)
+    return KeyPage(found, next_key)
 
 
 def _size_of_few_rows(head: Head) -> int:

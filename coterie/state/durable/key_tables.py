@@ -29,7 +29,7 @@ ASKED: Final = 1 << 62
 
 
 class Head(msgspec.Struct, array_like=True):
-    """A key that has a state, timers or mail.
+    """A key that has a state, timers or mail, or that shows something.
 
     While it has mail, it is in exactly one place: in a line, granted, or paused. A pause ends at `retry_at`, and with
     `is_away` also at the next outcome.
@@ -64,19 +64,27 @@ class Head(msgspec.Struct, array_like=True):
     # From format 14 on, this is the latest Unix time at which a call of this key was known to only wait. It is 0 again once the mailbox is
     # empty. The status counts the delay of the key's messages from this time.
     waited_until: float = 0.0
+    shows: bool = False  # From format 15 on, this is true while the key has a shown value or labels.
 
     @property
     def waiting(self) -> int:
         return self.received - self.handled
+
+    @property
+    def is_stored(self) -> bool:
+        """Whether the key has more than mail."""
+        return bool(self.version or self.timers or self.shows)
 
 
 def head_row(head: Head | Sequence[object]) -> Sequence[object]:
     """Return the values to store. Fields after format 10 appear only if needed."""
     if not isinstance(head, Head):  # A row that comes from a snapshot is already a sequence of values.
         return head
-    if head.is_away or head.waited_until:
+    if head.shows:
         return msgspec.structs.astuple(head)
-    return msgspec.structs.astuple(head)[: -2 if head.shelves else -3 if head.failed_on else -4 if head.asks else -5]
+    if head.is_away or head.waited_until:
+        return msgspec.structs.astuple(head)[:-1]
+    return msgspec.structs.astuple(head)[: -3 if head.shelves else -4 if head.failed_on else -5 if head.asks else -6]
 
 
 class InLine(NamedTuple):
@@ -131,6 +139,13 @@ def row_key(key: str) -> bytes:
     return encoded if len(encoded) <= LONGEST_ROW_KEY else encoded[:LONGEST_ROW_KEY] + text_key(key)
 
 
+def rows_of_keys(prefix: str, after: str) -> tuple[bytes, bytes]:
+    """Return the bounds of the `row_key` of the keys with a prefix that follow a key."""
+    start = prefix.encode()[:LONGEST_ROW_KEY]
+    low = max(start, row_key(after) + b"\0") if after else start
+    return low, start + b"\xff" * 17
+
+
 @lru_cache(RECENT_KEYS)
 def mail_key(key: str, position: int) -> bytes:
     return text_key(key) + number_key(position)
@@ -175,7 +190,7 @@ class KeyRows:
 
     def save(self, head: Head) -> None:
         """Store a head, or remove it if nothing is left of its key."""
-        if head.version or head.timers or head.waiting or head.shelves:
+        if head.version or head.timers or head.waiting or head.shelves or head.shows:
             self.heads.replace(row_key(head.key), head)
         else:
             self.heads.remove(row_key(head.key))
@@ -221,9 +236,7 @@ class KeyRows:
 
     def listed(self, prefix: str, after: str, only_stuck: bool) -> Iterator[Head]:
         """Yield the heads in the order of their rows. A long prefix lets others through."""
-        start = prefix.encode()[:LONGEST_ROW_KEY]
-        low = max(start, row_key(after) + b"\0") if after else start
-        high = start + b"\xff" * 17
+        low, high = rows_of_keys(prefix, after)
         if only_stuck:
             return (self.head(key) for _, key in self.stuck.items(low, high))
         return (head for _, head in self.heads.items(low, high))

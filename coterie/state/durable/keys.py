@@ -12,7 +12,7 @@ from typing import Any, Final, Protocol
 
 import msgspec
 
-from coterie.proto.formats import FORMAT_11, FORMAT_12, FORMAT_13, FORMAT_14
+from coterie.proto.formats import FORMAT_11, FORMAT_12, FORMAT_13, FORMAT_14, FORMAT_15
 from coterie.proto.record_batch import BUDGET_HEADER, IDENTITY_HEADER, KEY_HEADER
 from coterie.state.durable.asks import Asks, Party
 from coterie.state.durable.commands import KeyCommit, KeyCommits, SendMail
@@ -38,6 +38,8 @@ from coterie.state.durable.replies import ActorRecord, GrantedKey, fields_in
 from coterie.state.durable.row_budget import restricts
 from coterie.state.durable.row_values import Shelf
 from coterie.state.durable.schedule import Schedule
+from coterie.state.durable.shown import MAX_LABELS, Shown
+from coterie.state.durable.shown_values import ShownValues
 from coterie.state.durable.timers import Due, Timers
 from coterie.state.durable.tombstones import has_run_removed, removed_at
 from coterie.state.locks import LockRequest
@@ -58,6 +60,7 @@ class Post(Protocol):
     schedule: Schedule
     outputs: Outputs
     followed: Followed
+    shown: dict[str, ShownValues]
 
     def failures_of(self, party: Party) -> int: ...
     def change_timer(self, actor: ActorRecord, key: str, change: TimerChange, may_add: bool, letters: str) -> int: ...
@@ -73,6 +76,7 @@ class Keys:
     ) -> None:
         self.record = record
         self.rows = KeyRows(tables, record.name, counters, post.followed)
+        self.shown = post.shown[record.name]
         self.timers = timers
         self.grants = Grants(
             record,
@@ -311,6 +315,8 @@ class Keys:
             self.record.error_of = owner_of(self.record.name, head.key) if self._clock.format >= FORMAT_11 else ""
         if commit.state is not None:
             rows.set_state(head, commit.state, grant.token)
+        if commit.notes is not None and commit.notes.shown is not None and self._clock.format >= FORMAT_15:
+            self._show(head, commit.notes.shown)
         for place, changes in enumerate(commit.rows):
             rows.change_rows(head, changes, f"{self._clock.revision} {self._clock.milliseconds} {grant.number} {commit.number} {place}")
             # A change of rows counts as a new version, since an idle instance on another worker may have kept rows that it has read.
@@ -396,8 +402,14 @@ class Keys:
             self._pause(head, commit.pause)
         rows.save(head)
 
+    def _show(self, head: Head, shown: Shown) -> None:
+        if head.shows or not shown.is_empty:
+            self.shown.put(head.key, shown)
+            head.shows = not shown.is_empty
+
     def _erase(self, head: Head) -> None:
         self.rows.set_state(head, None, 0)
+        self._show(head, Shown())
         for name in tuple(head.shelves):
             self.rows.set_shelf(head, name, None)
         self.timers.forget_failed(head.key)
@@ -444,20 +456,22 @@ class Keys:
             self.rows.set_state(head, state, self._clock.revision)
         self._release(head)
 
-    def add(self, key: str, state: bytes, timers: Sequence[TimerChange]) -> Head:
+    def add(self, key: str, state: bytes, timers: Sequence[TimerChange], shown: Shown) -> Head:
         """Like `overwrite`, for a key without a head, which has nothing to stop or erase."""
         head = Head(key)
         self.timers.forget_failed(key)  # A dead letter can outlast its key.
+        self._show(head, shown)
         self.rows.set_state(head, state, self._clock.revision)
         for change in timers:
             head.timers += self._post.change_timer(self.record, key, change, True, self.record.letters)
         self.rows.heads.add(row_key(key), head)
         return head
 
-    def overwrite(self, head: Head, state: bytes | None, timers: Sequence[TimerChange], shelves: Mapping[str, Shelf]) -> None:
-        """Replace a key's state, timers and rows. Its current call can store nothing."""
+    def overwrite(self, head: Head, state: bytes | None, timers: Sequence[TimerChange], shelves: Mapping[str, Shelf], shown: Shown) -> None:
+        """Replace all that a key has stored. Its current call can store nothing."""
         self._stop(head)
         self._erase(head)
+        self._show(head, shown)
         self.rows.set_state(head, state, self._clock.revision)
         for name, shelf in shelves.items():
             self.rows.set_shelf(head, name, shelf)
@@ -521,7 +535,7 @@ class Keys:
             budget -= 1
         while budget > 0 and (first := self.rows.heads.first()) is not None:
             head = self.rows.head(first.key)
-            budget -= 1 + head.timers + len(head.shelves)
+            budget -= 1 + head.timers + len(head.shelves) + head.shows * MAX_LABELS
             self._stop(head)
             self._erase(head)
             self._post.asks.forget(Party(self.record.name, head.key), lambda origin: True)

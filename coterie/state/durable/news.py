@@ -19,6 +19,7 @@ from coterie.actors.runtime import LightFuture
 from coterie.state.durable.key_tables import KeyRows
 from coterie.state.durable.replies import lost_to_damage, unknown_actor, wrong_address
 from coterie.state.durable.row_values import Shelf
+from coterie.state.durable.shown import Shown
 from coterie.state.durable.user_rows import number_id, read_id
 from coterie.state.tables import pack
 
@@ -34,6 +35,7 @@ PAGE_BYTES: Final = 64 << 10
 STEP: Final = 32  # The node answers this many reads before other work has its turn.
 TICK: Final = 0.25  # At least this many seconds pass between two searches for reads whose deadline has passed.
 MARK_BYTES: Final = 12
+OF_SHOWN: Final = "\x1fshown"  # With this in place of a name of rows, a read follows the shown value.
 
 
 class NewsQuery(msgspec.Struct, array_like=True, frozen=True):
@@ -55,6 +57,7 @@ class News(msgspec.Struct, array_like=True):
     shelves: dict[str, Shelf] = {}  # The summaries of all the key's collections of rows, by name.
     refusal: str = ""
     damage: str = ""
+    shown: Shown | None = None  # The shown value is included like `state`, without its labels.
 
 
 _decode_query: Final = msgspec.msgpack.Decoder(NewsQuery).decode
@@ -68,6 +71,8 @@ def answer(state: SharedState, query: NewsQuery) -> News:
     keys = table.keyed.get(query.actor)
     if refusal := wrong_address(query.actor, keys is not None, query.key):
         return News(state.revision, refusal=refusal)
+    if query.name == OF_SHOWN:
+        return _of_shown(state.revision, table.shown[query.actor].get(query.key), query)
     if keys is None and record.lost:
         return News(state.revision, damage=f"the actor {query.actor!r} {lost_to_damage(record)}")
     if keys is None:
@@ -92,6 +97,14 @@ def _of_state(revision: int, stored: bytes | None, query: NewsQuery) -> News:
     # The mark is a digest of the state, because `Head.version` stays the same for all changes within one turn.
     mark = "" if stored is None else _digest(stored)
     return News(revision, mark, None if mark == query.mark else stored)
+
+
+def _of_shown(revision: int, shown: Shown | None, query: NewsQuery) -> News:
+    if shown is None or shown.data is None:
+        return News(revision)
+    value = Shown(shown.data, shown.cls)
+    mark = _digest(pack(value))
+    return News(revision, mark, shown=None if mark == query.mark else value)
 
 
 def _fill(news: News, rows: KeyRows, space: bytes, after: int | None) -> None:

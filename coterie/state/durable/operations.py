@@ -27,6 +27,7 @@ from coterie.state.durable.outputs import is_topic
 from coterie.state.durable.receipts import owner_of
 from coterie.state.durable.replies import ActorRecord, unknown_actor
 from coterie.state.durable.row_imports import misaddressed
+from coterie.state.durable.shown import Shown
 from coterie.state.durable.table import ActorTable
 from coterie.state.durable.timer_rules import ring_timers
 
@@ -164,16 +165,17 @@ def import_keys(table: ActorTable, command: repairs.ImportKeys, index: int) -> R
     for place, each in enumerate(command.keys):
         keys = table.keyed[command.actor]
         head = keys.rows.find(each.key)
+        shown = (command.shown or {}).get(each.key, Shown())
         if head is None and each.state is not None and each.key not in wanted:
             table.stirred[command.actor] = None
-            head = keys.add(each.key, each.state, each.timers)
+            head = keys.add(each.key, each.state, each.timers, shown)
         elif row_imports.is_kept(head, command.overwrites, knows_rows=each.key in wanted):
             kept.append(place)
             continue
         else:
             head = head or keys.rows.create(each.key)
             _interrupt(table, keys, head)
-            keys.overwrite(head, each.state, each.timers, row_imports.take(keys.rows.user, each.key, complete.get(each.key, {})))
+            keys.overwrite(head, each.state, each.timers, row_imports.take(keys.rows.user, each.key, complete.get(each.key, {})), shown)
         if keys.record.history:
             table.histories.note_change(Party(command.actor, each.key), "imported", each.state, _row_count(head))
     return Declined(kept) if kept else Done(index)

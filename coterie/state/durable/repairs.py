@@ -17,6 +17,7 @@ from coterie.state.declarations import Effect, declare
 from coterie.state.durable.messages import MAX_KEY, Key, Message, Name, Number, SignalData, State, Text, Ticket, TimerChange
 from coterie.state.durable.replies import ActorRecord
 from coterie.state.durable.row_values import MAX_ROW_ID, RowChanges
+from coterie.state.durable.shown import Shown
 from coterie.transport.tokens import Role
 
 MAX_STEP: Final = 4096  # One command scans at most this many rows.
@@ -231,6 +232,7 @@ class ImportKeys(NamedTuple):
     # so it never replaces a stored key that has rows.
     shelves: dict[Key, dict[Name, ImportedShelf]] | None = None
     stamp: Text = ""
+    shown: dict[Key, Shown] | None = None  # From format 15 on, this has what the keys show.
 
 
 @declare("discard_import", since=FORMAT_14, role=Role.NODE, effect=Effect.MAINTAINS)

@@ -47,7 +47,7 @@ def is_kept(head: Head | None, overwrites: bool, knows_rows: bool = True) -> boo
         return False
     if head.shelves:
         return not (overwrites and knows_rows)
-    return bool(head.version or head.timers) and not overwrites
+    return head.is_stored and not overwrites
 
 
 def _shelf_so_far(user: UserRows, owner: Owner, stamp: str, is_text: bool) -> Shelf | None:

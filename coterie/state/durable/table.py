@@ -57,6 +57,7 @@ from coterie.state.durable.receipts import Receipts, Settled
 from coterie.state.durable.replies import ActorRecord, id_is_used, late_repeat, unknown_actor, wrong_address
 from coterie.state.durable.row_budget import restricts
 from coterie.state.durable.schedule import Schedule
+from coterie.state.durable.shown_values import ShownValues
 from coterie.state.durable.signals import Signals
 from coterie.state.durable.timers import TimerCounts, Timers
 from coterie.state.locks import LockRequest, LockTable
@@ -134,6 +135,7 @@ class ActorTable(dict[str, ActorRecord]):
         self.schedule = Schedule(self.timers, self.clock)
         self.unreviewed: set[str] = set()  # The names of the classes whose `Keys.needs_review` is true.
         self.followed = Followed()
+        self.shown: dict[str, ShownValues] = {}
         self.outputs = Outputs(self, changed, enqueue)
 
     @property
@@ -304,6 +306,7 @@ class ActorTable(dict[str, ActorRecord]):
         self.journals.add_actor(actor.name)
         self.signals.add_actor(actor.name)
         self.waits.add_actor(actor.name)
+        self.shown[actor.name] = ShownValues(self.tables, actor.name, self.followed)
         self.histories.add_actor(actor)
         self.open_letters.add_actor(actor.name)
 

@@ -34,7 +34,7 @@ _APPENDED: Final[dict[int, dict[type[Any], str]]] = {
     FORMAT_12: {SendMail: "ask_limits", SkipMessage: "message"},
     FORMAT_13: {Checkpoint: "reads", ImportKeys: "shelves", KeyCommit: "rows", KeyCommits: "reads"},
     FORMAT_14: {DeleteActor: "history"},
-    FORMAT_15: {Checkpoint: "keep", ExpireRows: "most_ids", KeyCommits: "keep", SignalMessage: "digest"},
+    FORMAT_15: {Checkpoint: "keep", ExpireRows: "most_ids", ImportKeys: "shown", KeyCommits: "keep", SignalMessage: "digest"},
 }
 _LAST_WITH_FIELDS: Final = max(form for form, fields in _APPENDED.items() if KeyCommit in fields)
 _FORMAT_OF: Final = {version: form for form, version in VERSIONS.items() if form >= FORMAT_9}

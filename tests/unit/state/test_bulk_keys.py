@@ -56,16 +56,16 @@ def lines():
         yield from (line(key=name), line(name=name), line(method=name), line(parameters=[name]))
 
 
-def page(carts, whole=True):
-    query = msgspec.msgpack.encode(("cart", "", "", 1000, "all", whole))
+def page(carts, whole=True, with_shown=False):
+    query = msgspec.msgpack.encode(("cart", "", "", 1000, "all", whole, False, with_shown))
     return key_queries.answer(carts.state.actors, "key_page", query)
 
 
 def exported_both_ways(carts):
     """Return the shortcut's line for the only key, or None, and the general line."""
-    answer = msgspec.msgpack.encode(page(carts))
-    (short,) = keys_document(answer, True, False, as_lines=True)["keys"]
-    (key,) = keys_document(answer, True, False, as_lines=False)["keys"]
+    answer = msgspec.msgpack.encode(page(carts, with_shown=True))
+    (short,) = keys_document(answer, True, as_lines=True)["keys"]
+    (key,) = keys_document(answer, True, as_lines=False)["keys"]
     assert "line" in short or short == key
     return short.get("line"), write_line(key, key["timers"]).decode()
 

@@ -35,6 +35,7 @@ from coterie.state.durable.key_tables import (
     row_key,
 )
 from coterie.state.durable.messages import NO_STATE, STATE_IS_LOST, Message, Waiting, size_of
+from coterie.state.durable.shown_values import SHOWN, label_rows
 from coterie.state.durable.timers import Timer
 from coterie.state.state import SharedState
 from coterie.state.tables import number_key, text_key
@@ -108,6 +109,8 @@ class OldKeys:
             rows.states.add(row, state)
             head.state_bytes = len(state)
             rows.count_state(head.key, 0, len(state))
+        if head.shows:
+            self._add_labels(head)
         timers = list(self._timers.intact(head.key))
         self._timers.find_lost(head.key, head.timers - len(timers) if counts_timers else None)
         dropped = self._add_mail(head, [timer for timer in timers if timer.seq])
@@ -125,6 +128,13 @@ class OldKeys:
             self._timers.add_pause(head.key, head.retry_at)
         rows.heads.add(row, head)
         rows.save(head)
+
+    def _add_labels(self, head: Head) -> None:
+        """Index the labels of a key, whose shown value `Copies` has copied or reported."""
+        shown = self._keys.shown.get(head.key)
+        head.shows = shown is not None
+        for row in sorted(label_rows(head.key, {} if shown is None else shown.labels)):
+            self._keys.shown.index.add(row, head.key)
 
     def _add_mail(self, head: Head, fired: list[Timer]) -> list[Timer]:
         """Copy a mailbox. Returns the timers whose lost message can't be put back."""
@@ -190,6 +200,7 @@ class OldKeys:
             if not (due.name or due.wait) and due.key in heads:
                 heads[due.key].retry_at = due.time
         for head in heads.values():
+            head.shows = self._keys.shown.get(head.key) is not None
             if old.get(self._table(STUCK.letter) + row_key(head.key)) is not None:
                 head.error = "unknown"
             # A pause without an error belongs to a call that has left its process, and an outcome must end it.
@@ -201,6 +212,7 @@ class OldKeys:
         yield from (row.decode() for row, _ in old.rows(self._table(STATES.letter)) if len(row) <= LONGEST_ROW_KEY)
         yield from (STUCK.decode(body) for _, body in old.rows(self._table(STUCK.letter)))
         yield from (LINES.decode(body).key for _, body in old.rows(self._table(LINES.letter)))
+        yield from (SHOWN.decode(body).key for _, body in old.rows(self._table(SHOWN.letter)))
         yield from (timer.key for timer in self._timers.intact())
         yield from (due.key for due in self._timers.index())
         yield from self._keys.grants

@@ -38,6 +38,7 @@ from coterie.state.durable.repairs import (
     StageRows,
     TrimRows,
 )
+from coterie.state.durable.shown_values import SHOWN
 from coterie.state.durable.signals import SIGNALS
 from coterie.state.durable.table import ActorTable
 from coterie.state.durable.timers import FAILED, TIMERS
@@ -104,11 +105,11 @@ class LaterRepairs:
                 return self._has_lost(command.actor, HEADS)
             # `EraseRows` needs no case, since it removes only rows that no key has.
             case StageRows() | ImportKeys(shelves=dict()) | TrimRows():
-                return self._has_lost(command.actor, HEADS, TIMERS, ROWS, OWNERS, RETIRED, STAGED)
+                return self._has_lost(command.actor, HEADS, TIMERS, SHOWN, ROWS, OWNERS, RETIRED, STAGED)
             case ImportKeys():
                 keys = self._actors.keyed.get(command.actor)
                 has_rows = (keys is not None and bool(keys.rows.user.owners)) or self._has_lost(command.actor, OWNERS)
-                return (has_rows or not command.overwrites) and self._has_lost(command.actor, HEADS, TIMERS)
+                return (has_rows or not command.overwrites) and self._has_lost(command.actor, HEADS, TIMERS, SHOWN)
             case CorrectState():
                 return self._has_lost(command.actor, HEADS) or self._state_of(command.actor, command.key) == NO_STATE
         return False

@@ -27,6 +27,7 @@ from coterie.state.durable.journal_values import EventKind, NodeWait, Notes, Run
 from coterie.state.durable.keys import DELETE_STEP
 from coterie.state.durable.messages import Ask, Output, TimerChange
 from coterie.state.durable.row_values import RowChanges
+from coterie.state.durable.shown import Shown
 from coterie.state.state import SharedState
 from coterie.state.table_kinds import KINDS, REBUILT, Copied, Kind, Scope, kind_at
 from coterie.state.tables import Tables, number_key, pack, text_key
@@ -122,6 +123,8 @@ class EveryTable(History):
         carts.send("suspect")
         seq = self.state.actors.numbered
         carts.handle("suspect", runs=(Run("succeeded", "", seq, seq, findings=("it has paid twice",)),))
+        carts.send("showing")
+        carts.handle("showing", notes=Notes(shown=Shown(b"1", labels={"status": "paid"})))
         carts.send("parked")
         carts.handle("parked", handled=0, ending="park", error="boom")
         calls.send(sleeper := Party("cart", "sleeper"))
