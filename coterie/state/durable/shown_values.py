@@ -37,7 +37,7 @@ def label_rows(key: str, labels: Mapping[str, str]) -> set[bytes]:
 
 
 class ShownValues:
-    """The shown values of one actor. For a key, the caller keeps `Head.shows` in step."""
+    """The shown values of one actor. The caller keeps `Head.shows` in step."""
 
     def __init__(self, tables: Tables, actor: str, followed: Followed) -> None:
         self._actor = actor

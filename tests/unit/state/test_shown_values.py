@@ -1,4 +1,4 @@
-"""The rules keep shown values and their index like states, and find keys by labels."""
+"""The rules keep shown values like states, and find keys by their labels."""
 
 from __future__ import annotations
 

@@ -12,7 +12,8 @@ from coterie.state.durable.key_tables import HEADS
 from coterie.state.durable.repairs import ImportedKey, ImportKeys
 from coterie.state.durable.shown import Shown
 from coterie.state.durable.shown_values import LABELS, SHOWN
-from tests.support.cores.salvaging import History, remove, salvaged, state_in
+from tests.support.cores.salvaging import History, salvaged, state_in
+from tests.support.cores.stored import change, rows
 
 pytestmark = pytest.mark.usefixtures("forked_readers")
 PAID = {"status": "paid"}
@@ -33,7 +34,8 @@ def damage_in(path):
 def test_only_a_lost_shown_value_takes_its_key_out_of_the_index(tmp_path, kind):
     path = Showing().store(tmp_path / "n1")
     assert damage_in(path) == []
-    remove(path, kind.letter, b"first")
+    (row,) = [key for key, value in rows(path, "buffer", "rows 0") if key.startswith(kind.letter) and b"first" in value]
+    change(path, "buffer", "rows 0", row, None)
     assert any(f"refers to a missing row of the table {kind.letter.decode()!r}" in each for each in damage_in(path))
     new, losses = salvaged(path)
     assert damage_in(new) == []
