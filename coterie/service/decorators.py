@@ -168,6 +168,7 @@ class Decorators:
         backoff: str | float | timedelta = ...,
         concurrency: int | None = ...,
         limit: int | None = ...,
+        rate: str | None = ...,
         timeout: str | float | timedelta | None = ...,
         keep: str | float | timedelta | None = ...,
         grace: str | float | timedelta = ...,
@@ -189,6 +190,7 @@ class Decorators:
         backoff: str | float | timedelta = 1.0,
         concurrency: int | None = None,
         limit: int | None = None,
+        rate: str | None = None,
         timeout: str | float | timedelta | None = None,
         keep: str | float | timedelta | None = None,
         grace: str | float | timedelta = 10.0,
@@ -218,6 +220,7 @@ class Decorators:
             backoff: The longest pause before the first retry. It doubles with each retry, up to ten minutes.
             concurrency: How many of these tasks run at a time in each process. None: four, and a plain function shares `task_threads`.
             limit: How many of these tasks run at a time in the whole cluster. None: no limit.
+            rate: How many runs start in the whole cluster, such as "20/s" or "100/m". They are evenly spaced. None: no limit.
             timeout: Time after which an attempt is lost, and counts as failed. None: no limit.
             keep: How long the result and the `id` stay after the task's end. None: an hour, and the id at least 20 hours from its first use.
             grace: Time for an attempt to finish when its process stops gracefully.
@@ -230,7 +233,7 @@ class Decorators:
             from coterie.taskqueue.tasks.task import AnyTask, Task, options_for
 
         given = {"retries": retries, "backoff": backoff, "concurrency": concurrency, "limit": limit, "timeout": timeout}
-        given |= {"queue": queue, "process": process}
+        given |= {"queue": queue, "process": process, "rate": rate}
 
         def register(function: Callable[..., object], depth: int = 1) -> Any:
             names = sys._getframe(depth).f_locals  # annotations may use a class that is defined beside the function

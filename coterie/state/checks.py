@@ -55,7 +55,7 @@ _CHOICES: Final = {"outcome": OUTCOMES, "ending": ENDINGS, "action": ACTIONS, "c
 _CONTENT: Final = frozenset({"leases", "keys", "positions", "arguments", "data", "order_key", *_CHOICES})
 _OF_STORES: Final = frozenset({"content", "budget", "parts", "reason"})
 _SHORT: Final = frozenset({"label", "queue", "function", "pool", "module"})
-_APPENDED_CONTENT: Final = _SHORT | {"headers", "priority", "hooks", "overdue", "awaited"}
+_APPENDED_CONTENT: Final = _SHORT | {"headers", "priority", "hooks", "overdue", "awaited", "interval"}
 _FIELDS: Final = {
     kind: tuple((name, _accepted(hint), _BYTES.get(name)) for name, hint in get_type_hints(kind).items())
     for op, kind in OPS.items()
@@ -127,6 +127,8 @@ def _check_appended(name: str, value: Any) -> None:
         raise InvalidRequest(f"{name} must have up to {MAX_SHORT} characters, got {len(value)}")
     if name == "priority" and abs(value) > MAX_PRIORITY:
         raise InvalidRequest(f"priority must be from {-MAX_PRIORITY} to {MAX_PRIORITY}, got {value}")
+    if name == "interval" and not 0 < value <= LONGEST * 1_000_000:
+        raise InvalidRequest(f"interval must be from 0 microseconds to 30 years, got {value}")
     if name == "headers":
         _check_headers(value)
     if name == "hooks":

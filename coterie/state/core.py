@@ -8,6 +8,7 @@ While nobody uses the shared state, it has no timers and writes nothing.
 
 from __future__ import annotations
 
+import contextlib
 import math
 from collections import deque
 from collections.abc import Callable, Container, Iterable
@@ -333,6 +334,8 @@ class StateCore:
             request.commands = [_without_digest(*each) for each in request.commands]  # A signal must not wait for an upgrade.
         if self.state.format < NEWEST_FORMAT and self._must_wait(request):
             self._format.hold(message, reply, _format_needed(request), check_timeout(message.timeout, self._timeout))
+        elif self.state.format < FORMAT_15 and _has_rate(request):  # Unlike an actor's command, a `Work` doesn't begin its format.
+            raise NoQuorum("nothing was changed: a rate needs format 15, which the leader is about to begin; try again")
         else:
             self._proposals.add(request)
 
@@ -645,7 +648,18 @@ def _without_digest(op: str, data: bytes) -> tuple[str, bytes]:
     return (op, data) if command.id else encode(command._replace(digest=b""))
 
 
+def _has_rate(request: Request) -> bool:
+    """Return whether a request registers a rate, which earlier formats would ignore."""
+    for op, data in request.commands if "work" in request.ops else ():
+        with contextlib.suppress(InvalidRequest, UnknownCommand):
+            if op == "work" and isinstance(command := decode(op, data), Work) and command.interval:
+                return True
+    return False
+
+
 def _format_needed(request: Request) -> int:
+    if _has_rate(request):
+        return FORMAT_15
     return max([OLDEST_PEER, *(format_of(data) for op, data in request.commands if op in ACTOR_OPS)])
 
 

@@ -142,6 +142,7 @@ class StandingAside:
                             function=worker.function,
                             queue=worker.queue,
                             hooks=tuple(worker.hooks),
+                            interval=worker.interval,
                         )
 
 

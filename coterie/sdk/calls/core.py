@@ -39,6 +39,7 @@ class TaskOptions(NamedTuple):
     on_loop: bool = False  # The runner sets this if the task's calls wait for an event loop of this process, which other code may block.
     module: str = ""  # `Enqueue` documents `module` and `id_lifetime`, which is in milliseconds here too.
     id_lifetime: int = 0
+    interval: int = 0  # This is the `rate`, as the microseconds between two starts.
 
     @property
     def pool(self) -> str:

@@ -10,6 +10,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final, Generic, NamedTuple
 
+import attrs
 import msgspec
 
 from coterie.state.codec import of_row
@@ -18,6 +19,7 @@ from coterie.state.ownership import Lost, Owned, Ownership
 from coterie.state.tasks import failures
 from coterie.state.tasks.commands import Assignment, SetTaskPolicy, TaskRecord, task_row
 from coterie.state.tasks.queue import Pool, ProcessKey, Q, Stamp, Worker
+from coterie.state.tasks.rates import Rate
 
 UNTIMED: Final = -1
 ALL_ORDERS: Final = range(1 << 63)
@@ -223,9 +225,10 @@ class TaskBase(abc.ABC, Generic[Q]):
         rows = []
         for each in self.queues.values():
             options = each.limit, each.retries, each.keep, each.paused
-            workers = [worker if worker.module else worker[:-1] for worker in each.workers.values()]  # 0.11.0 writes no module.
+            workers = [worker.row() for worker in each.workers.values()]
             more = each.hooks, [stamp.row() for stamp in each.stamps], each.prioritized, each.turn
-            rows.append(("task_queue", each.name, *options, workers, dict(each.totals), *more))
+            rate = () if each.rate is None else (attrs.astuple(each.rate),)
+            rows.append(("task_queue", each.name, *options, workers, dict(each.totals), *more, *rate))
         return rows
 
     def load_pools(self, rows: Iterable[tuple[str, str, str, int]]) -> None:
@@ -240,6 +243,8 @@ class TaskBase(abc.ABC, Generic[Q]):
             queue.stamps = deque(of_row(Stamp, values) for values in more[1])
         if len(more) > 3:  # format 7
             queue.prioritized, queue.turn = more[2:4]
+        if len(more) > 4:  # Only a name with a rate has this value.
+            queue.rate = Rate(*more[4])
         for values in workers:
             worker = of_row(Worker, values)
             pool_slots = self.pools[worker.node, worker.process, worker.pool].slots if worker.pool else 0

@@ -124,7 +124,7 @@ class Enqueue(NamedTuple):
 class Work(NamedTuple):
     """Register a process for the tasks of a name, or change its registration.
 
-    Returns Granted. `limit`, `retries` and `keep` of the newest living worker apply in the whole cluster.
+    Returns Granted. `limit`, `interval`, `retries` and `keep` of the newest living worker apply in the whole cluster.
     """
 
     task: str
@@ -147,6 +147,7 @@ class Work(NamedTuple):
     lent: int = 0  # so many of the `slots` are only for `awaited` tasks. Formats 5 and 6 give them to any task
     awaited: Sequence[str] = ()  # the ids of the tasks, of any name, that its waiting functions may need. The most urgent is first
     module: str = ""  # `Enqueue` documents this field. Formats before 15 ignore it.
+    interval: int = 0  # The microseconds between two starts in the cluster, or 0 for no rate. Formats before 15 ignore it.
 
 
 @declare("end_attempt", since=FORMAT_5, role=Role.OPERATE, effect=Effect.MAINTAINS)

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple, TypeVar
 import attrs
 
 from coterie.state.tasks.commands import LEAVING
+from coterie.state.tasks.rates import Rate, with_interval
 
 FORGET_SLACK: Final = 0.1  # of `keep`, and at least half a second: how late the leader forgets results, so that one command serves many
 
@@ -25,7 +26,7 @@ class Worker(NamedTuple):
     ttl: float
     timeout: float
     revision: int
-    since: int = 0  # the revision since which it has had its `limit`, `retries` and `keep`
+    since: int = 0  # the revision since which it has had its `limit`, `interval`, `retries` and `keep`
     limit: int = 0
     retries: int = 0
     keep: int = 0
@@ -38,6 +39,11 @@ class Worker(NamedTuple):
     lent: int = 0
     awaited: Sequence[str] = ()
     module: str = ""
+    interval: int = 0
+
+    def row(self) -> tuple[object, ...]:
+        """Return the values to store. 0.11.0 writes no module and no interval."""
+        return self if self.module or self.interval else self[:-2]
 
 
 class Stamp(NamedTuple):
@@ -75,9 +81,10 @@ class TaskQueue:
     """The options, workers and counts of one name. A subclass has its tasks."""
 
     name: str
-    limit: int = 0  # `adopt_options` sets this, `retries`, `keep` and `hooks`. See `Work`
+    limit: int = 0  # `adopt_options` sets this, `retries`, `keep`, `rate` and `hooks`. See `Work`
     retries: int = 3
     keep: int = 3_600_000
+    rate: Rate | None = None
     paused: bool = False
     hooks: Sequence[str] = ()
     prioritized: bool = False  # whether one of its tasks has ever had a priority
@@ -97,7 +104,9 @@ class TaskQueue:
 
     @property
     def may_start(self) -> bool:
-        """Whether neither a pause nor the limit keeps a further task from starting."""
+        """Whether no pause, limit or rate keeps a further task from starting."""
+        if self.rate is not None and not self.rate.permits:
+            return False
         return not (self.paused or 0 < self.limit <= self.counts["running"])
 
     @property
@@ -118,6 +127,7 @@ class TaskQueue:
         if living := self.living:
             newest = max(living, key=lambda worker: worker.since)
             self.limit, self.retries, self.keep = newest.limit, newest.retries, newest.keep
+            self.rate = with_interval(self.rate, newest.interval)
             self.hooks = sorted({hook for worker in living for hook in worker.hooks})
 
     def stamp(self, order: int, time: int, running: int = 0) -> None:

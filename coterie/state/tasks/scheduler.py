@@ -46,6 +46,8 @@ class Scheduler:
         key = worker.node, worker.process
         queue.workers[key] = queue.workers.pop(key)  # in a tie, the next task goes to another process
         queue.turn = self._index
+        if queue.rate is not None:
+            queue.rate.use(self._index)
         started = max(self._time, task.due)
         timeout = task.timeout or worker.timeout
         run = Assignment(*key, self._index, worker.ttl, timeout, started, False, worker.pool, reserved, retries=queue.retries)
@@ -174,7 +176,7 @@ class Scheduler:
 
         A reserved task begins without a further decision here. So nothing is reserved where a later command could change who is next.
         """
-        if queue.paused or queue.limit:
+        if queue.paused or queue.limit or queue.rate is not None:
             return
         busy = queue.busy
         waiting = queue.counts["waiting"]

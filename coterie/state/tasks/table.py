@@ -104,11 +104,13 @@ class TaskTable(TaskStore):
         before = self.remove_worker(queue, (command.node, command.process))
         options = command.limit, command.retries, command.keep
         # A process sends `Work` whenever its slots change. That must not make an old version the newest worker.
-        since = before.since if before is not None and (before.limit, before.retries, before.keep) == options else index
+        since = index
+        if before is not None and (before.limit, before.retries, before.keep, before.interval) == (*options, command.interval):
+            since = before.since
         lent = max(0, min(command.lent, command.slots))
         rest = (*options, command.function, command.queue, command.pool, command.hooks, command.overdue, command.ahead)
         worker = Worker(command.node, command.process, command.slots - lent, command.ttl, command.timeout, index, since, *rest)
-        worker = worker._replace(lent=lent, awaited=command.awaited, module=command.module)
+        worker = worker._replace(lent=lent, awaited=command.awaited, module=command.module, interval=command.interval)
         self.add_worker(queue, worker, command.pool_slots)
         queue.adopt_options()
         if before is None and self.spaced and not self.settles_at:
@@ -156,7 +158,7 @@ class TaskTable(TaskStore):
     def advance(self, command: AdvanceTasks, index: int) -> Result:
         if not command.time:  # a node has asked for the format, which has begun meanwhile
             return NOTHING
-        return Done(index) if times.advance(self, command.time, command.leads_since) else NOTHING
+        return Done(index) if times.advance(self, command.time, command.leads_since, index) else NOTHING
 
     # -- operators --------------------------------------------------------------------------------------------------------------
 

@@ -1,4 +1,4 @@
-"""Follows the leader's time: delays, expiry, head starts, `keep` and ids.
+"""Follows the leader's time: delays, expiry, head starts, rates, `keep` and ids.
 
 Other commands carry the time of their sender, whose clock may be wrong. So a period that such a command begins counts from the
 leader's next `AdvanceTasks`.
@@ -33,6 +33,8 @@ def advance_at(store: TaskStore) -> float:
     for queue in store.queues.values():
         if queue.counts["delayed"] and (due := queue.due.first()) is not None:
             times.append(due[0])
+        if queue.rate is not None:
+            times.append(queue.rate.advance_at(queue.counts["waiting"]))
         if queue.stamps:
             times.append(queue.stamps[0].time + queue.keep)
     if (expiry := store.expiring.first()) is not None:
@@ -48,7 +50,7 @@ def advance_within(store: TaskStore) -> float:
     return min([*waits, CHECK_WITHIN if store.unchecked or store.settles_at == UNTIMED else math.inf])
 
 
-def advance(store: TaskStore, time: int, leads_since: int) -> bool:
+def advance(store: TaskStore, time: int, leads_since: int, index: int) -> bool:
     """Do up to `MAX_STEP` things that are due. Returns whether there were any."""
     left = _expire(store, time, MAX_STEP)
     if store.keeps_failed:  # Earlier formats have no running time.
@@ -58,7 +60,14 @@ def advance(store: TaskStore, time: int, leads_since: int) -> bool:
     left = _release_delayed(store, time, left)
     left = _forget_results(store, time, left)
     left -= store.ids.trim(time, left)
-    return left < MAX_STEP
+    return _give_permits(store, time, index) or left < MAX_STEP
+
+
+def _give_permits(store: TaskStore, time: int, index: int) -> bool:
+    """Let the names with a rate start their next tasks. Returns whether any may."""
+    queues = [each for each in store.queues.values() if each.rate is not None and each.rate.advance(time, index, each.counts["waiting"])]
+    store.stirred.update({queue.name: queue for queue in queues})
+    return bool(queues)
 
 
 def _expire(store: TaskStore, time: int, left: int) -> int:

@@ -41,7 +41,7 @@ MOST_NAMES: Final = 3  # functions with the same trouble that each get a warning
 MOST_WARNINGS: Final = 20
 RECENT_FAILURES: Final = 20  # failed tasks in which the warning looks for the functions of Django
 
-options_of: Final = attrgetter("limit", "retries", "keep", "timeout")  # on which the workers of a name should agree
+options_of: Final = attrgetter("limit", "interval", "retries", "keep", "timeout")  # on which the workers of a name should agree
 _DJANGO_CALL: Final = re.compile(rb'(?:^.{1,16}|"call":)\{"function":"([^"\\]{1,255})"', re.DOTALL)
 
 
@@ -81,7 +81,14 @@ def pid_of(process: str) -> int | None:
 def _written(worker: Worker) -> dict[str, object]:
     """Return the options of a worker, as users write them."""
     timeout = f"{worker.timeout:g}s" if worker.timeout else None
-    return {"limit": worker.limit or None, "retries": worker.retries, "keep": f"{worker.keep / 1000:.12g}s", "timeout": timeout}
+    rate = f"{1e6 / worker.interval:.4g}/s" if worker.interval else None
+    return {
+        "limit": worker.limit or None,
+        "rate": rate,
+        "retries": worker.retries,
+        "keep": f"{worker.keep / 1000:.12g}s",
+        "timeout": timeout,
+    }
 
 
 def findings(table: AnyTasks, status: TaskQueueStatus, overdue: Sequence[Overdue], served: Collection[str], now: int) -> Iterator[Finding]:
@@ -106,7 +113,7 @@ def _stuck(table: AnyTasks, queue: TaskQueueStatus, served: Collection[str]) -> 
         remedy = f"start a worker that has it, give a moved function name={queue.name!r}, or cancel the tasks"
         yield "module", modules.total(), f"waiting for the function in {names}, while all workers have that of another module; {remedy}"
     elif queue.oldest is not None and (queue.oldest >= LONG_WAIT or not (queue.workers or queue.paused)):
-        kind, why = _other_url(table, queue) or _obstacle(queue, served)
+        kind, why = _other_url(table, queue) or _obstacle(queue, served, table.queues[queue.name].rate is not None)
         yield kind, queue.waiting, f"waiting, the oldest for {brief_duration(queue.oldest)}, {why}"
 
 
@@ -135,7 +142,7 @@ def _other_url(table: AnyTasks, queue: TaskQueueStatus) -> tuple[str, str] | Non
     return f"sent to {sent}", f"because they were sent to {sent} while the workers use {used}, which has its own queues; {remedy}"
 
 
-def _obstacle(queue: TaskQueueStatus, served: Collection[str]) -> tuple[str, str]:
+def _obstacle(queue: TaskQueueStatus, served: Collection[str], has_rate: bool) -> tuple[str, str]:
     if queue.paused:
         return "paused", "because it is paused; see coterie tasks resume"
     if is_celery(queue.name) and not queue.workers:
@@ -150,6 +157,8 @@ def _obstacle(queue: TaskQueueStatus, served: Collection[str]) -> tuple[str, str
         return "no slot", "and its workers have no slot: threads past their timeout hold them, or no child process starts; see their logs"
     if queue.running < queue.slots and queue.held:
         return "key", "behind earlier tasks with the same key; look for one that hangs or is retried, with coterie tasks list"
+    if queue.running < queue.slots and has_rate:
+        return "rate", "because of its rate; raise that, or enqueue fewer tasks"
     return "busy", "and all slots are busy; add workers, raise concurrency, task_threads or limit, or look for tasks that hang"
 
 
@@ -199,7 +208,11 @@ def _workers(queue: AnyQueue, status: TaskQueueStatus) -> Iterator[tuple[str, in
             for worker in (workers[0], other)
         ]
         text = f"workers disagree about its options: {each[0]}, but {each[1]}"
-        yield "options", len(workers), f"{text}; the first one's limit, retries and keep apply to all, so run the same version everywhere"
+        yield (
+            "options",
+            len(workers),
+            f"{text}; the first one's limit, rate, retries and keep apply to all, so run the same version everywhere",
+        )
 
 
 def _dropped(table: AnyTasks, queue: AnyQueue, now: int) -> Iterator[tuple[str, int, str]]:

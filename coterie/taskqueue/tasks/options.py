@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import re
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -11,6 +13,7 @@ from coterie.actors.runtime.durations import seconds
 
 DEFAULT_QUEUE: Final = "default"
 MAX_QUEUE: Final = 200  # The name of a queue has at most this many bytes.
+_PERIODS: Final = {"s": 1, "m": 60, "h": 3600, "d": 86_400}  # A rate counts in one of these periods, which are in seconds.
 
 
 def queue_name(value: object) -> str:
@@ -19,6 +22,16 @@ def queue_name(value: object) -> str:
     if not isinstance(name, str) or not name.isprintable() or items(name) != [name] or len(name.encode()) > MAX_QUEUE:
         raise ValueError(f"give a name of 1 to {MAX_QUEUE} bytes without spaces, commas and semicolons")
     return name
+
+
+def _interval_of(rate: object) -> int:
+    """Return the microseconds between two starts, or 0 for None. Raises ValueError."""
+    if rate is None:
+        return 0
+    found = re.fullmatch(r"([0-9]{1,7})/([smhd])", rate) if isinstance(rate, str) else None
+    if found is None or not 1 <= int(found[1]) <= 1_000_000:
+        raise ValueError('give 1 to 1000000 starts for each s, m, h or d, such as "20/s" or "100/m", or None for no limit')
+    return math.ceil(_PERIODS[found[2]] * 1_000_000 / int(found[1]))
 
 
 def option_values(name: str, given: Mapping[str, object]) -> dict[str, Any]:
@@ -31,6 +44,8 @@ def option_values(name: str, given: Mapping[str, object]) -> dict[str, Any]:
                 values[option] = 0
             elif value is None and option == "concurrency":
                 values["shared"] = True
+            elif option == "rate":
+                values["interval"] = _interval_of(value)
             elif option in ("queue", "process"):
                 values[option] = queue_name(value) if option == "queue" else switch(value)
             elif least is None:

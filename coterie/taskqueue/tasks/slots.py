@@ -85,8 +85,8 @@ class Slots:
         self._process = process
         self._runner = runner
         self._log = log
-        # An old cluster refuses a whole request that registers a hook, so registrations with hooks have their own outbox.
-        self._outboxes = {False: Outbox(runner.holder_ports), True: Outbox(runner.holder_ports)}
+        # An old cluster refuses a whole request that registers a hook or a rate, so each of these has its own outbox.
+        self._outboxes = {kind: Outbox(runner.holder_ports) for kind in ("plain", "hook", "rate")}
         self._sizes: dict[str, int] = {CHILDREN: 0}  # This maps each pool to its number of slots.
         self._known_sizes: dict[str, int] = {}
         self._running: defaultdict[str, set[Attempt]] = defaultdict(set)  # The key is the name of the pool.
@@ -289,6 +289,7 @@ class Slots:
             lent=lent,
             awaited=self._awaited(registration) if registration.recursive else (),
             module=options.module,
+            interval=options.interval,
         )
         return work._replace(slots=LEAVING, overdue=(), ahead=0, awaited=()) if self._runner.leaving else work
 
@@ -297,7 +298,7 @@ class Slots:
         self._known_sizes[work.pool] = pool_slots
         item = Item(Owned("worker", work.task, self._process), work.ttl, self._runner.now)
         then = partial(self._registered, registration, work, registration.version, item)
-        outbox = self._outboxes[work.task.startswith(HOOK_PREFIX)]
+        outbox = self._outboxes["hook" if work.task.startswith(HOOK_PREFIX) else "rate" if work.interval else "plain"]
         outbox.add(work._replace(time=self._runner.milliseconds(), pool_slots=pool_slots), then)
 
     def _registered(self, registration: Registration, work: Work, version: int, item: Item, outcome: Outcome) -> None:

@@ -170,6 +170,30 @@ def test_keys_keep_their_order_and_the_limit_holds(cluster):
     assert seen == {key: list(range(10)) for key in "abcde"} and most[0] <= 3
 
 
+def test_a_rate_lets_one_task_start_and_holds_back_the_next(cluster):
+    @cluster.task(rate="1/d")
+    def daily() -> str:
+        return "ran"
+
+    first, second = daily.enqueue(), daily.enqueue()
+    assert first.result(30) == "ran"
+    assert second.cancel()
+
+
+def test_tasks_with_a_rate_all_run(cluster):
+    @cluster.task(rate="100/s", limit=2)
+    def paced(number: int) -> int:
+        return number
+
+    assert [each.result(30) for each in [paced.enqueue(number) for number in range(10)]] == list(range(10))
+
+
+@pytest.mark.parametrize("rate", [20, "20", "0/s", "-1/s", "1.5/s", "20/w", ""])
+def test_a_wrong_rate_is_refused(cluster, rate):
+    with pytest.raises(InvalidRequest, match=r"rate=.*20/s"):
+        cluster.task(name="wrong", rate=rate)(print)
+
+
 def test_an_attempt_that_takes_too_long_is_lost_and_retried(cluster):
     checked = []
 
