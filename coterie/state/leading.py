@@ -28,6 +28,7 @@ from coterie.state.tasks.times import SKEW
 
 DELAY: Final = 0.02  # seconds from a change of the state to the next check, so that one check serves many commands
 DELAY_PER_NAME: Final = 0.00005  # a check looks at each name of tasks, so with very many it is rarer
+RATE_DELAY: Final = 0.002  # It replaces `DELAY` after an `AdvanceTasks` while tasks wait for a rate, which would fall short otherwise.
 CALM_DELAY: Final = 0.2  # the same, if only leases are timed, and no owner has changed
 CLOCK_CHECK: Final = 10.0  # seconds between checks of the wall clock, which may jump, while tasks wait for their time
 
@@ -48,6 +49,7 @@ class Leading:
         self._locks: LockTimers | None = None  # likewise
         self._mark = 0, ports.now()  # the revision of the last recorded time, and when this node applied it
         self._expiring: LightFuture | None = None
+        self._tasks_clock = 0  # This was the time of the latest `AdvanceTasks` when `applied` last looked.
         self._advancing: LightFuture | None = None
         self._untimed_since: float | None = None  # since when periods of tasks have waited for this leader's time
         self._leads_since = 0.0  # The wall clock showed this time when the node last began to lead.
@@ -91,6 +93,10 @@ class Leading:
             is_calm = owners == self._owners and not (state.expiring or state.tasks.records or state.locks.expiries)
             self._owners = owners
             self.wake_at = min(self.wake_at, now + max(CALM_DELAY if is_calm else DELAY, DELAY_PER_NAME * len(state.tasks.queues)))
+            if state.tasks.clock != self._tasks_clock:
+                self._tasks_clock = state.tasks.clock
+                if any(queue.rate is not None and queue.counts["waiting"] for queue in state.tasks.queues.values()):
+                    self.wake_at = min(self.wake_at, now + RATE_DELAY)
 
     def check(self, now: float) -> None:
         """Propose the ends that are due."""

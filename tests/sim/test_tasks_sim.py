@@ -43,6 +43,12 @@ def test_a_task_begins_in_the_slot_that_was_free_when_it_was_assigned(seed):
     run(seed)
 
 
+@pytest.mark.ci
+@pytest.mark.parametrize("fault", ["kill", "restart", "isolate"])
+def test_a_rate_holds_through_faults(fault):
+    assert run(0, focus=("rates", "bursts", "shared", fault)).kernel.seen["tasks started with a rate"]
+
+
 @pytest.mark.parametrize("bug", BROKEN, ids=lambda bug: bug.__name__)
 @pytest.mark.ci
 def test_the_simulator_finds_each_planted_bug(bug):

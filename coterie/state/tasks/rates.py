@@ -11,7 +11,7 @@ from typing import Final
 
 import attrs
 
-# The leader's commands come late, and at most about every 25 ms. A permit may count as up to this much older, or the rate would fall short.
+# The leader's commands come late, and one after the other. A permit may count as up to this much older, or the rate would fall short.
 CATCH_UP: Final = 50_000
 SHORT_INTERVAL: Final = 40_000  # Below this interval, one command may give several permits.
 

@@ -17,6 +17,7 @@ from coterie.state.tasks import attempts, endings, times
 from coterie.state.tasks import store as task_store
 from coterie.state.tasks.attempts import RunningAttempt
 from coterie.state.tasks.commands import Outcome
+from coterie.state.tasks.rates import Rate
 from coterie.state.tasks.scheduler import Scheduler
 from coterie.state.tasks.table import TaskTable
 from coterie.taskqueue.tasks import runs as task_runs
@@ -225,6 +226,11 @@ def reserved_task_stays() -> Patch:
     return task_runs, "RESERVE_PATIENCE", 1000.0
 
 
+def permit_is_never_used_up() -> Patch:
+    """One permit of a rate starts any number of tasks."""
+    return Rate, "use", lambda self, index: None
+
+
 # {bug: (the promise that it breaks, a focus with which a run finds it soon)}
 BROKEN: dict[Callable[[], Patch], tuple[str, tuple[str, ...]]] = {
     death_uses_a_retry: ("own failure", ("kills", "one worker")),
@@ -252,6 +258,7 @@ BROKEN: dict[Callable[[], Patch], tuple[str, tuple[str, ...]]] = {
     priority_counts_only_within_a_name: ("task priority", ("priorities", "shared", "bursts")),
     pool_has_a_thread_too_many: ("shared limit", ("shared", "bursts")),
     freed_thread_serves_only_its_name: ("idle worker", ("shared", "bursts")),
+    permit_is_never_used_up: ("task rate", ("rates", "bursts")),
     reserved_task_stays: ("idle worker", ("reserves", "lasting fault")),
 }
 TASK_BUGS = {bug.__name__: bug for bug in BROKEN}

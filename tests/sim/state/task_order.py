@@ -36,6 +36,7 @@ class TaskOrder:
         self._delayed: list[Enqueue] = []
         self._open: dict[str, Enqueue] = {}  # in the order in which they became due
         self._started: set[str] = set()
+        self._starts: dict[tuple[str, float], list[float]] = {}  # These are the times of the starts, by name and interval.
 
     def enqueued(self, command: Enqueue) -> None:
         self._kernel.require(command.id not in self._enqueued, f"task twice: {command.id} is enqueued again")
@@ -66,11 +67,25 @@ class TaskOrder:
             self._check_turn(task, _is_spaced(task) or _is_awaited(table, task))
             if 0 < (limit := table.queues[task.name].limit) < running[task.name]:
                 kernel.fail(f"task limit: {list(table.running)} run, with limit={limit} for {task.name}")
+            if (rate := table.queues[task.name].rate) is not None:
+                self._check_rate(task, rate.interval / 1e6)
             if _is_spaced(task):
                 self._begin_head_start(table, task)
         for task in self._next(table, records):
-            if not 0 < table.queues[task.name].limit <= running[task.name]:
+            queue = table.queues[task.name]
+            if not 0 < queue.limit <= running[task.name] and (queue.rate is None or queue.rate.permits):
                 self._check_waiting(table, task, started)
+
+    def _check_rate(self, task: TaskRecord, interval: float) -> None:
+        """Check each series of starts that ends with this one. `interval` is in seconds."""
+        self._kernel.seen["tasks started with a rate"] += 1
+        starts = self._starts.setdefault((task.name, interval), [])
+        starts.append(self._kernel.now)
+        # A slot may become free just before the next permits come, and a command may be committed late. Each adds one batch of permits.
+        spare = 2 * (0.05 // interval + 1)
+        for count, began in enumerate(reversed(starts)):
+            if count > 1.1 * (self._kernel.now - began) / interval + spare:
+                self._kernel.fail(f"task rate: {count + 1} tasks of {task.name} have started since {began}, with an interval of {interval}")
 
     def _head_start(self, table: TaskTable, process: str) -> HeadStart | None:
         """Return the latest head start in a process, unless its attempt has ended."""
