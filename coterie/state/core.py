@@ -649,7 +649,7 @@ def _without_digest(op: str, data: bytes) -> tuple[str, bytes]:
 
 
 def _has_rate(request: Request) -> bool:
-    """Return whether a request registers a rate, which earlier formats would ignore."""
+    """Return whether a request registers a rate, which earlier formats ignore."""
     for op, data in request.commands if "work" in request.ops else ():
         with contextlib.suppress(InvalidRequest, UnknownCommand):
             if op == "work" and isinstance(command := decode(op, data), Work) and command.interval:

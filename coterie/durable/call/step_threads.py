@@ -63,7 +63,7 @@ def call_with_timeout(step: str, function: object, call: Callable[[], object], t
 
 
 def _identity(function: object) -> object:
-    """Return a value that all closures, bound methods and partials of a function share."""
+    """Return a value that a function's closures, methods and partials share."""
     inner = innermost(function)
     names = [getattr(inner, name, None) for name in ("__module__", "__qualname__", "__code__")]
     return forks.count, type(inner), *names  # A forked child has none of its parent's threads.

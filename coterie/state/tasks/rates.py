@@ -41,7 +41,7 @@ class Rate:
         return -(-(self.given_at + self.interval) // 1000) if waiting else math.inf
 
     def advance(self, milliseconds: int, index: int, waiting: int) -> bool:
-        """Give the permits that are due for so many tasks. Returns whether there were any."""
+        """Give the permits that are due. Returns whether there were any."""
         time = milliseconds * 1000
         self.given_at = min(self.given_at, time)  # An earlier leader's clock may have been ahead.
         if self.permits:
@@ -60,7 +60,7 @@ class Rate:
 
 
 def with_interval(rate: Rate | None, interval: int) -> Rate | None:
-    """Return the rate of a name whose newest worker has this interval, or 0 for none."""
+    """Return the rate for the newest worker's interval. An interval of 0 gives None."""
     if rate is not None and rate.interval == interval:
         return rate
     if not interval:
