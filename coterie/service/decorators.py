@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Coroutine
 from datetime import timedelta, tzinfo
+from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, Unpack, overload
 
 from coterie.actors.errors import InvalidRequest
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
     from coterie.sdk.calls.hooks import TaskFailure
     from coterie.sdk.calls.run import Run
     from coterie.taskqueue.tasks.deferred import Batch
-    from coterie.taskqueue.tasks.task import Task, TaskDecorator
+    from coterie.taskqueue.tasks.task import StepCodec, Task, TaskDecorator
     from coterie.taskqueue.tasks.task_results import TaskResult
 
 P = ParamSpec("P")
@@ -240,6 +241,7 @@ class Decorators:
             function = function.defined if isinstance(function, Task) else function
             options = options_for(function, name, keep, **given, grace=grace, ttl=ttl)
             task = AnyTask(function, options, self._task_node, names, on_commit)
+            task.step_codec = partial(_step_codec, options.name, function)
             task._using = task.using(priority=priority, expires=expires)._using
             self._functions.add_task(task)
             return task
@@ -372,3 +374,10 @@ class Decorators:
             return task._decode(name, data) if task is not None else payloads.decoder()(data)
 
         return TaskResult(id, self._task_node, decode)
+
+
+def _step_codec(name: str, function: Callable[..., object]) -> StepCodec:
+    with IMPORTING:  # A service without actors never pays for this import.
+        from coterie.durable.encoding.task_steps import TaskStepCodec
+
+    return TaskStepCodec(name, function)

@@ -82,6 +82,7 @@ from coterie.state.map_tables import MapRows
 from coterie.state.maps import KeyChanged, MapTable, StoredValue, sorted_keys
 from coterie.state.messages import format_of
 from coterie.state.ownership import Lost, Owned, Ownership
+from coterie.state.step_tasks import StepTasks
 from coterie.state.stores.commands import AddPart, DeleteStored, ExpectParts, ExpireStored, IncrStored, PutStored, TouchStored
 from coterie.state.stores.entries import STORE_ROWS
 from coterie.state.stores.table import StoreChanged, StoreTable
@@ -206,9 +207,11 @@ class SharedState:
             ChangeTasks: tasks.change,
         }
 
-    def _choose_rule_for_failed_tasks(self) -> None:
+    def _choose_rules_for_tasks(self) -> None:
         if isinstance(self.tasks, TaskTable):
             self.tasks.keeps_failed = self.format >= FORMAT_15
+            self.tasks.on_step_end = self.actors.task_steps.task_ended if self.format >= FORMAT_15 else None
+            self.actors.task_steps.tasks = StepTasks(self.tasks, self.actors.clock, self._enqueue_for_actor)
 
     def _begin_format_6(self, command: UpgradeTasks, index: int) -> Result:
         if isinstance(self.tasks, TaskTable):  # from an earlier leader
@@ -234,14 +237,14 @@ class SharedState:
         self.format = max(self.format, FORMAT_9)
         return self.actors.register(command, index)
 
-    def _enqueue_for_actor(self, data: bytes) -> str:
+    def _enqueue_for_actor(self, data: bytes, task_id: str = "") -> str:
         """Enqueue a task as accepted work. Returns why that is impossible, or ""."""
         try:
             command = decode("enqueue", data, self.format)
         except (InvalidRequest, UnknownCommand) as error:
             return str(error)
         assert isinstance(command, Enqueue)
-        result = self.tasks.enqueue(command._replace(standing=CONTINUES), self.revision + 1)
+        result = self.tasks.enqueue(command._replace(standing=CONTINUES, id=task_id or command.id), self.revision + 1)
         if isinstance(result, Taken):
             return id_conflict(command.id, command.task, result.node)
         return result.text if isinstance(result, Refused) else ""
@@ -263,7 +266,7 @@ class SharedState:
             if self.format < NEWEST_FORMAT and op in ACTOR_OPS and (needed := format_of(data)) > self.actors.format:
                 self.format = needed
                 self.actors.begin_format(needed)
-                self._choose_rule_for_failed_tasks()
+                self._choose_rules_for_tasks()
             self.actors.clock.revision = index + self.skipped
             self.actors.clock.skipped = self.skipped
             result = self._commands[type(command)](command, index + self.skipped)
@@ -473,7 +476,7 @@ class SharedState:
                 else:
                     state.tables.attach(storage, row[0])
                     state._map_rows.load(storage)
-        state._choose_rule_for_failed_tasks()
+        state._choose_rules_for_tasks()
         state.tasks.loaded()
         state.stores.loaded()
         state.ownership.sort()

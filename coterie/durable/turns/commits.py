@@ -20,7 +20,7 @@ from coterie.sdk.holder import HolderPorts
 from coterie.state.codec import decode_result
 from coterie.state.commands import Result
 from coterie.state.durable.commands import Checkpoint, KeyCommits
-from coterie.state.durable.journal_values import Mark, Notes
+from coterie.state.durable.journal_values import Mark, Notes, TaskTry
 from coterie.state.durable.messages import OVERHEAD, Ask, Output, TimerChange, size_of
 from coterie.state.durable.row_values import RowChanges
 from coterie.state.messages import outcomes_of, request
@@ -82,7 +82,9 @@ class Batch(msgspec.Struct, eq=False):
         # the message frees its journal, so the cluster could not tell that an earlier attempt has sent the ask, and would send it again.
         self.begun = [wait for wait in self.begun if wait.is_open and not wait.mark_id]
         asks = [wait for wait in self.begun if isinstance(wait, Asked)]
-        self.notes().steps = [wait.step for wait in self.begun if isinstance(wait, StepStart) and not isinstance(wait, NodeWaitStart)]
+        steps = [wait for wait in self.begun if isinstance(wait, StepStart) and not isinstance(wait, NodeWaitStart)]
+        self.notes().steps = [wait.step for wait in steps if wait.task is None]
+        self.notes().tasks = [TaskTry(wait.step, wait.number, wait.task) for wait in steps if wait.task is not None]
         self.notes().waits = [wait.stored_form for wait in self.begun if isinstance(wait, NodeWaitStart)]
         self.notes().meanings = {asked.id: asked.meaning for asked in asks}
         self.notes().meanings |= {wait.step.id: wait.meaning for wait in self.begun if isinstance(wait, NodeWaitStart) and wait.meaning}

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from coterie.durable.turns.asks import NodeWaitStart
+from coterie.durable.turns.asks import NodeWaitStart, is_task
 from coterie.durable.turns.cursor import Cursor
 from coterie.durable.turns.tracked_wait import Tracked, TrackedPhase
 from coterie.state.durable.paths import ORPHANED
@@ -47,7 +47,12 @@ class FailedGather:
             wait = waits.get(event.wait)
             return event.label == ORPHANED and wait is not None and wait.phase is TrackedPhase.PARKED and wait.start.is_orphan
         orphans = (each for each in waits.values() if each.start.is_orphan)
-        return not any(each.phase in _ENDING or (each.phase is TrackedPhase.HELD and self.admits(each)) for each in orphans)
+        return not any(map(self._is_ending, orphans))
+
+    def _is_ending(self, wait: Tracked) -> bool:
+        if wait.phase is TrackedPhase.WAITING:  # The call asks such a task to stop.
+            return is_task(wait.start)
+        return wait.phase in _ENDING or (wait.phase is TrackedPhase.HELD and self.admits(wait))
 
     def cancel(self) -> None:
         self.is_cancelling = True

@@ -11,13 +11,13 @@ from collections.abc import Callable
 from coterie.durable.turns.asks import Cancelled
 from coterie.durable.turns.cursor import Cursor
 from coterie.durable.turns.surroundings import Surroundings
+from coterie.durable.turns.task_tries import TaskWaits
 from coterie.durable.turns.tracked_wait import Tracked, TrackedPhase
 from coterie.durable.turns.wait_table import Waiter
-from coterie.durable.turns.wait_tries import RetriedWaits
 from coterie.state.durable.messages import Identity
 
 
-class OvertakenWaits(RetriedWaits):
+class OvertakenWaits(TaskWaits):
     """The layer of `Waits` that orders an undo and the waits beside its cause."""
 
     def __init__(self, turn: Waiter, around: Surroundings, message: Identity, cursor: Cursor, began: float, blocks: bool) -> None:
@@ -27,6 +27,7 @@ class OvertakenWaits(RetriedWaits):
         self._cut_off: list[Tracked] = []  # An error has cancelled these steps while their functions ran.
 
     def _note_cancelled(self, wait: Tracked, event: Cancelled) -> None:
+        self._note_stopped(wait)
         if event.follows_error and wait in self._running:  # The thread of a plain function continues, and no undo may overtake it.
             self._cut_off.append(wait)
 
@@ -44,7 +45,9 @@ class OvertakenWaits(RetriedWaits):
         """Return the held waits that may begin."""
         held = self._in[TrackedPhase.HELD]
         self._cut_off = [each for each in self._cut_off if each in self._running]
-        return [] if self._cut_off else [each for each in held if not (each in self._unwanted and _needs_retry(each))]
+        return (
+            [] if self._cut_off or self._await_stopped() else [each for each in held if not (each in self._unwanted and _needs_retry(each))]
+        )
 
 
 def _needs_retry(wait: Tracked) -> bool:

@@ -71,6 +71,7 @@ class WaitTable:
         failure: The error with which the attempt fails, however its method ends. Nothing further begins then, and each wait raises
             `AttemptEnded` once the running steps have ended.
         has_withheld_step: Whether the turn is closing, and has kept a wait from beginning. The turn then abandons the call.
+        unstorable: The error of a step that has run, but whose result can't be stored.
     """
 
     _idling: Idling
@@ -107,6 +108,7 @@ class WaitTable:
         self.branches: Branches | None = None
         self.failure: BaseException | None = None
         self.has_withheld_step = False
+        self.unstorable: BaseException | None = None
 
     def _advance(self) -> None:
         """Do what the latest change has made possible."""

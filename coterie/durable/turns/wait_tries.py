@@ -63,6 +63,9 @@ class RetriedWaits(LeavingWaits):
         if self._now() < wait.postponed_until:
             self._await_next_try(wait)
             return
+        self._begin_try(wait)
+
+    def _begin_try(self, wait: Tracked) -> None:
         batch = self._turn.batch()
         if wait.start.is_ask and wait.error is not None:  # The cluster lets a failed callee run again only in a new round.
             batch.notes().retried.append((self._message.topic, self._message.seq))

@@ -4,7 +4,7 @@
 2. The method gets one outcome at a time. Once further work follows an outcome, each later attempt gets it in the same order.
 3. Nothing new begins until the method has asked for the whole stored path. If the method doesn't, the attempt fails with `PathChanged`.
 
-This file replays the path, and orders the outcomes. It builds on `overtaken`, `wait_tries`, `wait_leaving` and `wait_table`.
+This file replays the path, and orders the outcomes. It builds on `overtaken`, `task_tries`, `wait_tries`, `wait_leaving` and `wait_table`.
 """
 
 from __future__ import annotations
@@ -44,6 +44,7 @@ from coterie.durable.turns.asks import (
     Woken,
     beginning_of,
     has_effect,
+    is_task,
 )
 from coterie.durable.turns.cursor import Cursor
 from coterie.durable.turns.failed_gather import FailedGather
@@ -81,7 +82,6 @@ class Waits(OvertakenWaits):
         blocks: False if the call is a coroutine.
 
     Attributes:
-        unstorable: The error of a step that has run, but whose result can't be stored.
         must_replay: Whether the attempt ends only so that the next one follows. Its `failure` then counts as none.
         replay_pause: The seconds before that next attempt.
         since: When the call last began to wait.
@@ -111,7 +111,6 @@ class Waits(OvertakenWaits):
         self._abort: Callable[[], object] | None = None
         self._has_departure = bool(cursor.path.departure.expected)  # Whether operators still see an earlier attempt's departure.
 
-        self.unstorable: BaseException | None = None
         self.must_replay = False
         self.replay_pause = 0.0
         self.since = self.released_at = math.inf
@@ -127,7 +126,7 @@ class Waits(OvertakenWaits):
     def needs_callee(self, wait: Beginning) -> bool:
         """Return whether it waits outside this process, and has no stored outcome."""
         phases = TrackedPhase.HELD, TrackedPhase.ASKING, TrackedPhase.WAITING
-        return isinstance(wait, Asked | NodeWaitStart) and self._tracked[wait].phase in phases
+        return (isinstance(wait, Asked | NodeWaitStart) or is_task(wait)) and self._tracked[wait].phase in phases
 
     def is_own_cancel(self, error: BaseException) -> bool:
         """Return whether an error is this message's own `CallCancelled`."""
@@ -337,6 +336,8 @@ class Waits(OvertakenWaits):
             self._begin_held()
             if self._showing.is_due and self._open:
                 self._store_shown()
+            if self._gather is not None:
+                self._stop_doomed()
             if self._is_cancelled:
                 self._land_cancel()
         if not self._is_ending:
@@ -354,6 +355,9 @@ class Waits(OvertakenWaits):
             if self._abort is not None:
                 self._abort()
                 self._abort = None
+
+    def _is_doomed(self, wait: Tracked) -> bool:
+        return self._gather is not None and wait.start.is_orphan
 
     def _judge_inputs(self) -> None:
         verdict = self._inputs.judge()
@@ -696,6 +700,7 @@ class Waits(OvertakenWaits):
             wait.outcome = error
             resolve_wait(wait, error)
         self._due.clear()
+        self._forget_stopped()
 
     def end(self, error: BaseException) -> None:
         """Fail the open waits. The cluster keeps the asks for the next attempt."""

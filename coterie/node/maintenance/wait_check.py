@@ -12,7 +12,7 @@ from typing import Any, Final
 from coterie.node.maintenance.findings import Reporter
 from coterie.node.maintenance.stored_rows import NoVerdict, StoredRows
 from coterie.state.durable.journal_entries import ENTRIES, JOURNALS, journal_key
-from coterie.state.durable.journal_values import TIMED_WAITS, kind_of_wait
+from coterie.state.durable.journal_values import TIMED_WAITS, EventKind, kind_of_wait
 from coterie.state.durable.key_tables import HEADS, MAIL, Head
 from coterie.state.durable.letter_signals import rows_of
 from coterie.state.durable.letters import OPEN_LETTERS
@@ -77,7 +77,7 @@ class WaitCheck:
         row = actor + journal_key(wait.key, wait.topic, wait.seq)
         if (entry := self._rows.get(ENTRIES, row + wait.id)) is not None:
             has_other_time = wait.kind in TIMED_WAITS and due_of(entry) != wait.due
-            if entry.size or has_other_time or (kind_of_wait(entry), entry.label) != (wait.kind, wait.name):
+            if entry.size or has_other_time or (kind_of_wait(entry) or EventKind.STEP, entry.label) != (wait.kind, wait.name):
                 self._damage("an open wait contradicts its entry in the journal")
         if (journal := self._rows.get(JOURNALS, row)) is not None and not (journal.waits and journal.key == wait.key):
             self._damage("an open wait belongs to a message that no longer waits")

@@ -14,6 +14,7 @@ from typing import Final
 from coterie.actors.replication.messages import Topology
 from coterie.state.durable.commands import FireWaits
 from coterie.state.durable.journal_entries import journal_key
+from coterie.state.durable.journal_values import TIMED_WAITS
 from coterie.state.durable.repairs import DiscardImport
 from coterie.state.durable.table import ActorTable
 from coterie.state.durable.timers import Due
@@ -68,7 +69,7 @@ def _may_await_signal(table: ActorTable, name: str, due: Due) -> bool:
 def _outcome_sizes(table: ActorTable, name: str, due: Due) -> list[int]:
     """Return the sizes of the first journal entries of a sleeping or waiting call."""
     wait = table.waits[name].get(due.wait) if due.wait else None
-    if wait is None or wait.target is not None:  # A retry or the search for a target ends by itself.
+    if wait is None or wait.kind not in TIMED_WAITS:  # A retry, a task or the search for a target ends by itself.
         return []
     entries = table.journals.entries(name, journal_key(wait.key, wait.topic, wait.seq))
     return [entry.size for entry in islice(entries, LOOP_ENTRIES + 1)]

@@ -32,6 +32,7 @@ DROPPED: Final = "dropped"  # The value did not fit its type, so a further wait 
 UNFIT: Final = "\x1fm"
 SIGNAL_ID: Final = "\x1fq"  # From format 15 on, this header of an outcome has the id of its signal, unless that is "".
 ENDED_AT: Final = "\x1ft"  # This header of an outcome has the Unix time in milliseconds at which a sleep or a `wait_for` has ended.
+TRY: Final = "\x1fy"  # From format 15 on, the failure of a step's task has the `TaskTry.number` in this header.
 
 
 class Step(NamedTuple):
@@ -41,6 +42,23 @@ class Step(NamedTuple):
     topic: Text
     seq: Number
     name: Name
+
+
+class TaskTry(NamedTuple):
+    """One try of a step that runs as a task. A repeat is harmless."""
+
+    step: Step
+    number: Number  # The number of the step's failures that the call has counted.
+    command: bytes  # The encoded `Enqueue`. If it is empty, the try must stop.
+
+
+class TaskEnding(StrEnum):
+    """The `target` of a step's outcome if its task has no result. The values are stored."""
+
+    FAILED = "task failed"  # The error is unexpected.
+    RAISED = "task raised"  # The error is deliberate.
+    STOPPED = "task stopped"  # The call has asked for that.
+    UNSTORABLE = "task unstorable"  # The function has succeeded, but its result can't be stored.
 
 
 class Got(NamedTuple):
@@ -260,6 +278,7 @@ class Notes(msgspec.Struct, array_like=True):
     # From format 15 on, this lists the identities of messages that begin a wait which a process of 0.11.0 could not replay.
     newer: list[tuple[Text, Number]] = []
     shown: Shown | None = None  # From format 15 on, this replaces what the key or the named actor shows.
+    tasks: list[TaskTry] = []  # From format 15 on, this lists the tries of steps that run as tasks. `steps` doesn't have them.
 
 
 class Recorded(NamedTuple):

@@ -58,7 +58,7 @@ class OpenWait(NamedTuple):
     since: int
     due: int  # The time at which a sleep ends, a timeout expires, or a search continues. It is 0 if the wait has no limit.
     target: Target | None = None
-    after: int = 0  # The search for the target continues after this position in its mailbox.
+    after: int = 0  # The search for the target continues after this position in its mailbox. A step has its `TaskTry.number` here.
     digest: bytes = b""  # The `SignalMessage.digest` of an actor's signal.
     signal_id: str = ""  # Its `SignalMessage.id`.
 
@@ -112,6 +112,9 @@ class NodeWaits(dict[str, Table[OpenWait]]):
         self._clock = table.clock
         self._journals = table.journals
         self._journals.on_stop = self._stop
+        # `task_steps` has the rules for the open waits of the kind STEP.
+        self.on_task_stop: Callable[[str, OpenWait], object] = self.close
+        self.on_task_due: Callable[[str, OpenWait], object] = self.open
 
     def add_actor(self, name: str) -> None:
         self[name] = self._tables.open(OPEN_WAITS, text_key(name))
@@ -182,7 +185,7 @@ class NodeWaits(dict[str, Table[OpenWait]]):
         elif 0 < due <= now and not self._is_held(party.actor, opened):
             self._end(party.actor, opened, Output("reply", "", b""))
         else:
-            self._open(party.actor, opened)
+            self.open(party.actor, opened)
 
     def _drop_value(self, party: Party, row: bytes, wait: NodeWait) -> Entry | None:
         """Discard the value of the wait that this one continues. Returns that entry."""
@@ -237,22 +240,22 @@ class NodeWaits(dict[str, Table[OpenWait]]):
 
     # -- open waits -------------------------------------------------------------------------------------------------------------
 
-    def _open(self, actor: str, wait: OpenWait) -> None:
+    def open(self, actor: str, wait: OpenWait) -> None:
         self[actor].add(wait.row, wait)
         if wait.due:
             self._table.timers[actor].file(wait.filed)
             self._table.schedule.expect(wait.due)
 
-    def _close(self, actor: str, wait: OpenWait) -> None:
+    def close(self, actor: str, wait: OpenWait) -> None:
         self[actor].remove(wait.row)
         if wait.due:
             self._table.timers[actor].unfile(wait.filed)
 
     def _stop(self, party: Party, entry: Entry) -> None:
         """Close the wait of an entry if it is open, and give it no outcome."""
-        kind = kind_of_wait(entry)
-        if kind is not None and (wait := self[party.actor].get(_prefix(party.key, kind, entry.label) + entry.id)) is not None:
-            self._close(party.actor, wait)
+        kind = kind_of_wait(entry) or EventKind.STEP
+        if (rows := self[party.actor]) and (wait := rows.get(_prefix(party.key, kind, entry.label) + entry.id)) is not None:
+            (self.on_task_stop if kind is EventKind.STEP else self.close)(party.actor, wait)
 
     def _end(self, actor: str, wait: OpenWait, outcome: Output) -> None:
         """Give its outcome to a wait that is not open."""
@@ -268,6 +271,8 @@ class NodeWaits(dict[str, Table[OpenWait]]):
         self[actor].remove(due.wait)
         if wait.target is not None:
             self._search(actor, wait)
+        elif wait.kind is EventKind.STEP:
+            self.on_task_due(actor, wait)
         elif self._is_held(actor, wait):
             self._postpone(actor, wait)
         else:
@@ -283,14 +288,14 @@ class NodeWaits(dict[str, Table[OpenWait]]):
             entries = self._journals[actor].entries
             row = journal_key(wait.key, wait.topic, wait.seq) + wait.id
             entries.replace(row, msgspec.structs.replace(entries[row], digest=number_key(wait.due)))
-        self._open(actor, wait)
+        self.open(actor, wait)
 
     def take_signal(self, party: Party, identity: Identity, name: str) -> None:
         """End the open waits for a name. One that is overdue gets its timeout."""
         signal = self._table.signals.first(party.actor, journal_key(party.key, identity.topic, identity.seq), name)
         for wait in list(self._with_prefix(party.actor, _prefix(party.key, EventKind.WAIT_FOR, name))):
             if signal is not None and (wait.topic, wait.seq) == identity[:2]:
-                self._close(party.actor, wait)
+                self.close(party.actor, wait)
                 self._end(party.actor, wait, outcome_for(signal) if self._is_in_time(wait.due, signal.time) else Output("reply", "", b""))
 
     def _search(self, actor: str, wait: OpenWait) -> None:
@@ -307,7 +312,7 @@ class NodeWaits(dict[str, Table[OpenWait]]):
             return
         assert isinstance(result, Stepped)
         if isinstance(result.next, int):  # The next step is due a moment later, so that it belongs to another command.
-            self._open(actor, wait._replace(due=self._clock.milliseconds + 1, after=result.next))
+            self.open(actor, wait._replace(due=self._clock.milliseconds + 1, after=result.next))
         else:
             self._end(actor, wait, Output("reply", "", result.text.encode()))
 

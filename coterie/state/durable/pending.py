@@ -68,7 +68,7 @@ def _work_of(table: ActorTable, name: str, wall: float) -> ActorWork:
     if (keys := table.keyed.get(name)) is not None:
         is_calling = any(key not in asking for held in keys.grants.held.values() for key in held)
         has_line = any(line != keys.rows.counters.parked for line in keys.rows.lines)
-        could_go_on = keys.rows.lines or keys.rows.stuck or due
+        could_go_on = keys.rows.lines or keys.rows.stuck or due or table.task_steps.has_work(name)
         if keys.rows.mail and not could_go_on and all(_rests(table, Party(name, key), wall) for key in keys.grants):
             return ActorWork(0, False, is_paused, True, False, only_waits=True)
         return ActorWork(len(keys.rows.mail) + due, False, is_paused, is_paused or not (is_calling or has_line or due), False)
@@ -76,7 +76,7 @@ def _work_of(table: ActorTable, name: str, wall: float) -> ActorWork:
     expects_turn = not actor.token or table.holder(name) is not None
     is_starting = expects_turn and not (is_paused or has_given_up or table.runs(actor))
     is_held_up = is_paused or has_given_up or actor.retry is not None or bool(asking)
-    if not due and _rests(table, Party(name, ""), wall):
+    if not due and _rests(table, Party(name, ""), wall) and not table.task_steps.has_work(name):
         return ActorWork(0, is_starting, is_paused, True, bool(actor.topics), only_waits=True)
     return ActorWork(actor.received - actor.handled + due, is_starting, is_paused, is_held_up, bool(actor.topics))
 

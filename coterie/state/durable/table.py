@@ -59,6 +59,7 @@ from coterie.state.durable.row_budget import restricts
 from coterie.state.durable.schedule import Schedule
 from coterie.state.durable.shown_values import ShownValues
 from coterie.state.durable.signals import Signals
+from coterie.state.durable.task_steps import TaskSteps
 from coterie.state.durable.timers import TimerCounts, Timers
 from coterie.state.locks import LockRequest, LockTable
 from coterie.state.maps import MapTable
@@ -121,6 +122,7 @@ class ActorTable(dict[str, ActorRecord]):
         self.signals = Signals(tables, self.clock)
         self.journals.on_free = self.signals.forget
         self.waits = NodeWaits(tables, self, reach)
+        self.task_steps = TaskSteps(self, self.waits)
         self.histories = Histories(tables, self.journals, self.asks, self.clock)
         self.open_letters = OpenLetters(tables, self, self.clock)
         self.function_letters = FunctionLetters(tables, self.open_letters, self.clock)
@@ -547,7 +549,7 @@ class ActorTable(dict[str, ActorRecord]):
         for ask_id in effects.withdrawn:
             self.asks.withdraw(caller, ask_id)
         notes = effects.notes or Notes()
-        self.journals.begin_steps(caller, notes.steps, notes.inputs)
+        self.task_steps.take_notes(caller, notes, self.journals.begin_steps(caller, notes.steps, notes.inputs))
         self.waits.take_paths(caller, notes.paths)
         for ask in effects.asks:
             recorded = (

@@ -47,5 +47,6 @@ def has_run_removed(effects: Checkpoint | KeyCommit, handled: int, mailbox: Iter
     notes = effects.notes or Notes()
     begun = [(ask.topic, ask.seq) for ask in effects.asks] + [(step.topic, step.seq) for step in notes.steps + notes.started]
     begun += [(wait.topic, wait.seq) for wait in notes.waits]
+    begun += [(each.step.topic, each.step.seq) for each in notes.tasks]
     begun += [(mark.topic, mark.seq) for mark in notes.marks] + [(path.topic, path.seq) for path in notes.paths]
     return Identity.of(following)[:2] in begun

@@ -249,7 +249,9 @@ class RunningAttempt:
 
     def _log(self, task: TaskRecord, cost: str = "") -> None:
         """Let the leader log what the process can't."""
-        if task.state == "failed":
+        if task.state == "failed" and self._store.is_step(task):
+            self._store.changed(TaskTrouble(task, f"has failed, which counts as a try of its step: {task.error}"))
+        elif task.state == "failed":
             self._store.changed(TaskTrouble(task, f"has failed for good: {task.error}", self._is_message))
         elif self._is_message:
             self._log_redelivery(task.error)

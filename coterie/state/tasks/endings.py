@@ -17,13 +17,17 @@ def end(store: TaskStore, task: TaskRecord, state: TaskState, error: str, time: 
     """End a task, and release its slot and its key. Returns its last record."""
     queue = store.queues[task.name]
     ended = replace(task, order=store.next_order(), state=state, turn=0, run=None, ended=time, error=error, pause=0, awaits=0, decliners=())
-    if state != "failed":  # only a failed task can run again
+    is_step = store.is_step(task)
+    is_kept_failure = state == "failed" and not is_step  # only such a task can run again
+    if not is_kept_failure:
         store.records.arguments.remove(task)
         ended.arguments = b""
         ended.headers = None
-    ended.budgeted = state == "failed" and store.keeps_failed and not is_celery(task.name)
+    ended.budgeted = is_kept_failure and store.keeps_failed and not is_celery(task.name)
     store.remove(store.records.stored(task.id))
-    if queue.keep or state == "failed":
+    if is_step and store.on_step_end is not None:
+        store.on_step_end(ended)
+    elif queue.keep or is_kept_failure:
         store.add(ended)
     else:
         store.ids.keep(ended, time)
@@ -31,7 +35,7 @@ def end(store: TaskStore, task: TaskRecord, state: TaskState, error: str, time: 
         store.leave_line(task)
     queue.totals[state] += 1
     store.changed(TaskEnded(ended))
-    if state == "failed":
+    if is_kept_failure:
         for hook in queue.hooks:
             _call_hook(store, hook, ended, time)
     # The name that uses most of a budget loses its oldest, so one function can't remove the results of another.

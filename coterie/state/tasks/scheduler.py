@@ -50,7 +50,8 @@ class Scheduler:
             queue.rate.use(self._index)
         started = max(self._time, task.due)
         timeout = task.timeout or worker.timeout
-        run = Assignment(*key, self._index, worker.ttl, timeout, started, False, worker.pool, reserved, retries=queue.retries)
+        retries = 0 if self._store.is_step(task) else queue.retries
+        run = Assignment(*key, self._index, worker.ttl, timeout, started, False, worker.pool, reserved, retries=retries)
         # Recording a start costs a commit, so a first attempt saves it. A repeat may kill its process before it can report anything,
         # and a task with a deadline must not be called once the leader has cancelled it.
         if task.attempt or task.expires:

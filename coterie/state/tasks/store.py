@@ -20,6 +20,7 @@ from coterie.state.tasks.commands import ENDED, SetTaskPolicy, TaskRecord, decod
 from coterie.state.tasks.ids import TaskIds
 from coterie.state.tasks.lines import Lines
 from coterie.state.tasks.records import EXPIRING, Records, StoredQueue
+from coterie.state.tasks.steps import STEP_PREFIX
 
 TASK_ROWS = frozenset({"task_order", "task_format", "task_queue", "tasks", "task_tables", "tasks_in_memory"})  # of a snapshot
 
@@ -34,8 +35,12 @@ class TaskStore(TaskBase[StoredQueue]):
         self.expiring = tables.open(EXPIRING)  # the tasks that have a deadline, and have not started
         self.ids = TaskIds(tables)
         self.keeps_failed = False  # From format 15 on, failed tasks have their budget, and only Celery's are deleted to make room.
+        self.on_step_end: Callable[[TaskRecord], object] | None = None  # From format 15 on, this takes the ended tasks of steps.
         self._lines = Lines(tables)
         self._unlined: list[TaskRecord] = []  # while a snapshot loads: the tasks that belong into a line
+
+    def is_step(self, task: TaskRecord) -> bool:
+        return self.on_step_end is not None and task.id.startswith(STEP_PREFIX)
 
     def add_queue(self, name: str) -> StoredQueue:
         queue = self.queues[name] = StoredQueue(name, self._tables)

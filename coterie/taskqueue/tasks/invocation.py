@@ -30,12 +30,13 @@ from coterie.sdk.calls.run import CURRENT, Run
 from coterie.sdk.holder import Item
 from coterie.state.commands import MAX_TEXT
 from coterie.state.tasks.commands import Outcome
+from coterie.state.tasks.steps import STEP_PREFIX, without_step
 from coterie.taskqueue.jobs.job import Job
 from coterie.taskqueue.tasks import task_spans
 from coterie.transport.logs import Log
 
 if TYPE_CHECKING:
-    from coterie.taskqueue.tasks.task import AnyTask
+    from coterie.taskqueue.tasks.task import AnyTask, StepCodec
 
 START_PAUSE: Final = 1.0  # A task that could not be called is tried again after this many seconds.
 
@@ -120,6 +121,13 @@ class Invocation:
     def is_async(self) -> bool:
         return inspect.iscoroutinefunction(self.definition.defined)
 
+    @property
+    def _step_codec(self) -> StepCodec | None:
+        """The codec of the outcome, if the task runs for a step."""
+        if isinstance(self.definition, Job) or self.definition.step_codec is None or not self.call.id.startswith(STEP_PREFIX):
+            return None
+        return self.definition.step_codec()
+
     def perform(self, loop: EventLoop) -> Ending:
         """Call the function from this thread, and wait. Raises only after a fork."""
         return contextvars.Context().run(self._perform, loop)  # With a new context, no call sees the variables of an earlier call.
@@ -197,8 +205,9 @@ class Invocation:
         if isinstance(definition, Job):
             return partial(definition.function, self.run) if definition.wants_run else definition.function
         assert self.call.task is not None
+        arguments = self.call.task.arguments
         try:
-            args, kwargs = definition.codec().decode(self.call.task.arguments)
+            args, kwargs = definition.codec().decode(arguments if self._step_codec is None else without_step(arguments))
         except UndecodablePayload as error:  # Another process may have a version of the function that fits.
             self._undecodable = error
             raise Retry(str(error)) from error  # Hooks, spans and Sentry don't count `Retry` as an error.
@@ -207,7 +216,8 @@ class Invocation:
     def _succeeded(self, value: object) -> Ending:
         definition = self.definition
         try:
-            return Ending(Outcome.SUCCEEDED, b"" if isinstance(definition, Job) else definition.codec().encode_result(value))
+            data = b"" if isinstance(definition, Job) else (self._step_codec or definition.codec()).encode_result(value)
+            return Ending(Outcome.SUCCEEDED, data)
         except BaseException as error:  # noqa: BLE001 - The result's own methods run here.
             # The work is done, so a retry would repeat it.
             text = _storable(str(error) if isinstance(error, CoterieError) else describe(error))
@@ -259,6 +269,8 @@ class Invocation:
     def _notes(self, error: BaseException) -> bytes:
         if isinstance(self.definition, Job) or self.call.task is None:
             return b""
+        if (codec := self._step_codec) is not None:
+            return codec.encode_error(error)
         return self.definition._notes(self.call.task, error)
 
     def _failed(self, error: BaseException) -> Ending:
@@ -281,6 +293,10 @@ class Invocation:
                 return Ending(Outcome.POSTPONED, error=text, after=None if error.after is None else seconds(error.after))
             except ValueError as invalid:
                 text = _storable(f"Retry(after={error.after!r}): {invalid}")
+        if (codec := self._step_codec) is not None:
+            if not codec.encode_error(error):
+                self._log.warning("%s failed, which counts as a try of its step: %s", str(call), text, exc_info=error)
+            return Ending(Outcome.REJECTED, error=text)
         last = isinstance(error, FINAL_FOR_TASKS) or call.task.failures >= call.options.retries
         then = "it is kept for `coterie tasks retry`" if last else "it will be retried"
         log = self._log.error if last else self._log.warning

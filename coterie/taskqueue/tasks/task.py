@@ -69,6 +69,16 @@ class _Using(NamedTuple):
     first: tuple[None, ...] = ()  # These arguments precede the caller's arguments. See `_Method`.
 
 
+class StepCodec(Protocol):
+    """Encodes the outcome of a run for the step of an actor."""
+
+    def encode_result(self, value: object) -> bytes:
+        """Raises InvalidRequest or PayloadTooLarge."""
+
+    def encode_error(self, error: BaseException) -> bytes:
+        """Return a deliberate error, or b"" for an unexpected one."""
+
+
 def options_of(name: str, **given: object) -> TaskOptions:
     """Check the arguments of the decorator. Raises InvalidRequest."""
     options = TaskOptions(plain(name), **option_values(name, given))
@@ -115,6 +125,7 @@ class Task[**P, R, T]:
         self.hooks: Hooks | None = None
         self._node, self._on_commit = node, on_commit
         self.codec = functools.cache(lambda: TaskCodec(options.name, function, names))
+        self.step_codec: Callable[[], StepCodec] | None = None  # Only a task with `@cluster.task` can run for a step.
         self._origin = self  # Copies made by `using` keep this reference to the task that the decorator returned.
         self._using = _Using()
         # `Enqueue` documents this value of the queue.

@@ -41,6 +41,8 @@ def intact_waits(old: Remains, name: str) -> Iterator[OpenWait]:
 
 def entry_for(wait: OpenWait) -> Entry:
     """Return the entry of an open wait, without its place in the journal's order."""
+    if wait.kind is EventKind.STEP:
+        return Entry(wait.id, label=wait.name, since=wait.since / 1000)
     due = wait.due if wait.kind in TIMED_WAITS else 0
     return Entry(wait.id, number_key(due), wait.kind.encode(), label=wait.name, since=wait.since / 1000)
 

@@ -1,0 +1,352 @@
+"""A step whose function is a task runs in the workers of that task, under the rules of steps."""
+
+import asyncio
+import datetime
+import threading
+from collections import Counter
+from dataclasses import dataclass
+
+import pytest
+
+from coterie import CallCancelled, Cluster, ClusterActor, GaveUp, HandlerFailed, InvalidRequest, Retry, current_run
+from coterie.sdk.holder import Flag
+from coterie.testing import LocalActor, LocalCluster, wait_for_actors
+from tests.support.waiting import TIMEOUT, eventually
+from tests.support.waiting_calls import World
+
+pytestmark = pytest.mark.ci
+
+
+@dataclass
+class Receipt:
+    payer: str
+    day: datetime.date
+
+
+class Declined(HandlerFailed):
+    pass
+
+
+@pytest.fixture(scope="module")
+def node():
+    with LocalCluster(1, request_timeout=TIMEOUT) as cluster:
+        yield cluster["n1"]
+
+
+@pytest.fixture(params=["plain", "async"])
+def world(request, node):
+    return World(node, request.param == "async")
+
+
+def task_of(world, **options):
+    return world.node.task(name=f"pay-{world.name}", **options)
+
+
+async def step(call, *args, **limits):
+    result = (call.node.using(**limits) if limits else call.node).step(*args)
+    return await result if asyncio.iscoroutine(result) else result
+
+
+def tasks_of(world):
+    return next((each.waiting, each.running, each.failed) for each in world.node.status().tasks if each.name == f"pay-{world.name}")
+
+
+class Bank:
+    """Its payments last until the test ends them, and ignore a request to stop."""
+
+    def __init__(self, world, **options):
+        self.log = []
+        self.runs = {}
+        self.may_end = threading.Event()
+        self.error = None
+
+        def pay(payer: str) -> Receipt:
+            self.runs[payer] = current_run()
+            assert self.may_end.wait(TIMEOUT)
+            if self.error is not None:
+                raise self.error
+            self.log.append(f"pay {payer}")
+            return Receipt(payer, datetime.date(2026, 1, 2))
+
+        self.pay = task_of(world, **options)(pay)
+
+    def refund(self):
+        self.log.append("refund")
+
+    def wait_until_stopping(self, payer):
+        # A run whose `stopping` has been read counts as cancelled, so the flag is read without leaving that trace.
+        eventually(lambda: payer in self.runs and Flag.is_set(self.runs[payer]._stopping))
+
+
+@pytest.mark.parametrize("each", ["key", None])
+def test_a_step_returns_the_typed_result_of_its_task(world, each):
+    bank = Bank(world)
+    bank.may_end.set()
+    world.start(lambda call: step(call, "pay", bank.pay, call.key), each=each)
+    assert world.submit().get(timeout=TIMEOUT) == str(Receipt("ada", datetime.date(2026, 1, 2)))
+    assert (bank.log, bank.runs["ada"].id.startswith("coterie.step-")) == (["pay ada"], True)
+
+
+def test_calls_wait_for_a_limited_task_outside_their_process_and_by_priority(world):
+    bank = Bank(world, limit=1)
+    world.start(lambda call: step(call, "pay", bank.pay.using(priority=int(call.key)), call.key))
+    answers = [world.submit("0")]
+    eventually(lambda: "0" in bank.runs)
+    answers += [world.submit(key) for key in "132"]
+    for key in "0123":
+        world.wait_until_left(key)
+    assert tasks_of(world) == (3, 1, 0)
+    bank.may_end.set()
+    for answer in answers:
+        answer.get(timeout=TIMEOUT)
+    assert bank.log == ["pay 0", "pay 3", "pay 2", "pay 1"]
+
+
+def test_the_attempts_of_the_step_count_and_not_the_retries_of_the_task(world):
+    runs = []
+
+    @task_of(world, retries=5, backoff="1h")
+    def pay() -> None:
+        runs.append(1)
+        if len(runs) == 1:
+            raise Retry(after=0.01)
+        raise ConnectionError("the bank is down")
+
+    async def story(call):
+        try:
+            await step(call, "pay", pay, attempts=2)
+        except GaveUp as error:
+            return error
+
+    world.start(story, backoff="10ms")
+    assert "ConnectionError: the bank is down" in world.submit().get(timeout=TIMEOUT)
+    assert (len(runs), tasks_of(world)) == (3, (0, 0, 0))
+
+
+def test_the_method_gets_a_deliberate_error_in_each_replay(world):
+    runs = []
+
+    @task_of(world)
+    async def pay() -> None:
+        runs.append(1)
+        raise Declined("no funds")
+
+    async def story(call):
+        try:
+            await step(call, "pay", pay)
+        except Declined as error:
+            await call.wait_for("go")
+            return error
+
+    world.start(story)
+    answer = world.submit()
+    eventually(world.address().waiting_for)
+    world.address().signal("go", True)
+    assert (answer.get(timeout=TIMEOUT), len(runs)) == ("no funds", 1)
+
+
+def paying(bank, **limits):
+    async def story(call):
+        paid = None
+        try:
+            paid = await step(call, "pay", bank.pay, call.key, **limits)
+            await step(call, "ship", lambda: None)
+        except (CallCancelled, GaveUp) as error:
+            await step(call, "refund", bank.refund)
+            return f"{type(error).__name__} {paid is not None}"
+
+    return story
+
+
+def test_a_cancel_removes_a_task_that_waits(world):
+    bank = Bank(world, limit=1)
+    world.start(paying(bank))
+    first = world.submit("bob")
+    eventually(lambda: "bob" in bank.runs)
+    answer = world.submit()
+    world.wait_until_left()
+    world.address().cancel()
+    assert (answer.get(timeout=TIMEOUT), tasks_of(world)) == ("CallCancelled False", (0, 1, 0))
+    bank.may_end.set()
+    first.get(timeout=TIMEOUT)
+    assert bank.log == ["refund", "pay bob"]
+
+
+@pytest.mark.parametrize("error", [None, ConnectionError()])
+def test_a_cancel_waits_for_a_run_whose_success_wins(world, error):
+    bank = Bank(world)
+    bank.error = error
+    world.start(paying(bank))
+    answer = world.submit()
+    eventually(lambda: "ada" in bank.runs)
+    world.wait_until_left()
+    world.address().cancel()
+    bank.wait_until_stopping("ada")
+    world.wait_until_left(times=2)
+    assert bank.log == []
+    bank.may_end.set()
+    assert answer.get(timeout=TIMEOUT) == f"CallCancelled {error is None}"
+    assert (bank.log, world.runs["ada"]) == (["refund"] if error else ["pay ada", "refund"], 3)
+
+
+def test_give_up_after_waits_for_a_run_and_removes_a_task_that_waits(world):
+    bank = Bank(world, limit=1)
+
+    async def story(call):
+        return await paying(bank, give_up_after="2s" if call.key == "bob" else "100ms")(call)
+
+    world.start(story)
+    first = world.submit("bob")
+    eventually(lambda: "bob" in bank.runs)
+    assert world.submit().get(timeout=TIMEOUT) == "GaveUp False"
+    bank.wait_until_stopping("bob")
+    bank.may_end.set()
+    assert (first.get(timeout=TIMEOUT), bank.log) == ("None", ["refund", "pay bob"])
+
+
+@pytest.mark.parametrize(("timeout", "attempt_timeout"), [("200ms", None), ("1h", "200ms")])
+def test_a_timeout_ends_a_try(world, timeout, attempt_timeout):
+    bank = Bank(world, timeout=timeout)
+    world.start(paying(bank, attempts=1, attempt_timeout=attempt_timeout))
+    assert world.submit().get(timeout=TIMEOUT) == "GaveUp False"
+    bank.may_end.set()
+
+
+@pytest.mark.parametrize("kind", ["gather", "group"])
+def test_an_undo_follows_the_runs_of_other_branches(node, kind):
+    world = World(node, is_async=True)
+    bank = Bank(world)
+
+    def decline():
+        eventually(lambda: "ada" in bank.runs)
+        raise Declined
+
+    async def story(call):
+        try:
+            if kind == "gather":
+                await asyncio.gather(call.node.step("pay", bank.pay, "ada"), call.node.step("check", decline))
+            else:
+                async with asyncio.TaskGroup() as group:
+                    group.create_task(call.node.step("pay", bank.pay, "ada"))
+                    group.create_task(call.node.step("check", decline))
+        except* Declined:
+            await call.node.step("refund", bank.refund)
+        await call.wait_for("go")
+
+    world.start(story)
+    answer = world.submit()
+    bank.wait_until_stopping("ada")
+    bank.may_end.set()
+    eventually(world.address().waiting_for)
+    world.address().signal("go", True)
+    assert (answer.get(timeout=TIMEOUT), bank.log) == ("None", ["pay ada", "refund"])
+
+
+def test_wait_for_actors_waits_for_the_task(node):
+    world = World(node, is_async=False)
+    bank = Bank(world)
+    world.start(paying(bank))
+    world.send()
+    world.wait_until_left()
+    with pytest.raises(TimeoutError, match=world.name):
+        wait_for_actors(node, timeout="100ms")
+    bank.may_end.set()
+    eventually(lambda: bank.log)
+
+
+def test_a_call_finds_its_plain_function_although_no_worker_has_its_task(node):
+    world = World(node, is_async=False)
+    functions = [Cluster().task(name="gone")(lambda: "task")]
+    world.start(lambda call: step(call, "pay", functions[-1]))
+    answer = world.submit()
+    world.wait_until_left()
+    functions.append(lambda: "function")
+    assert answer.get(timeout=TIMEOUT) == "function"
+    assert not any(each.waiting for each in node.status().tasks if each.name == "gone")
+
+
+def test_a_skip_removes_the_task(world):
+    bank = Bank(world, limit=1)
+    world.start(paying(bank))
+    first = world.submit("bob")
+    eventually(lambda: "bob" in bank.runs)
+    world.send()
+    world.wait_until_left()
+    world.node.actor_operator(world.name).skip(key="ada")
+    assert tasks_of(world) == (0, 1, 0)
+    bank.may_end.set()
+    first.get(timeout=TIMEOUT)
+    assert bank.log == ["pay bob"]
+
+
+def test_a_requeue_runs_a_declined_task_again(world):
+    bank = Bank(world)
+    bank.error = Declined()
+    bank.may_end.set()
+
+    async def story(call):
+        await step(call, "reserve", lambda: None)
+        await step(call, "pay", bank.pay, call.key)
+
+    world.start(story)
+    world.send()
+    eventually(lambda: world.status.letters)
+    bank.error = None
+    world.node.actor_operator(world.name).requeue(key="ada")
+    eventually(lambda: bank.log == ["pay ada"])
+
+
+@pytest.mark.parametrize("first", ["task", "function"])
+def test_a_deploy_may_change_where_a_step_runs(world, first):
+    runs = Counter()
+    is_deployed = threading.Event()
+
+    def pay(payer: str, name: str) -> Receipt:
+        runs[name] += 1
+        if name == "open" and current_run_kind() == first:
+            raise ConnectionError
+        return Receipt(payer, datetime.date(2026, 1, 2))
+
+    def current_run_kind():
+        return "function" if is_deployed.is_set() == (first == "task") else "task"
+
+    task = task_of(world)(pay)
+
+    async def story(call):
+        function = task if current_run_kind() == "task" else pay
+        return [await step(call, name, function, call.key, name) for name in ("done", "open")]
+
+    world.start(story, backoff="10ms")
+    answer = world.submit()
+    eventually(lambda: runs["open"] > 1)
+    is_deployed.set()
+    assert (answer.get(timeout=TIMEOUT), runs["done"]) == (str([Receipt("ada", datetime.date(2026, 1, 2))] * 2), 1)
+
+
+@pytest.mark.parametrize("option", [{"id": "a"}, {"delay": 1}, {"run_after": datetime.datetime.now(datetime.UTC)}, {"expires": 1}])
+def test_a_step_refuses_options_that_it_cannot_follow(node, option):
+    task = node.task(name=f"refused-{next(iter(option))}")(lambda: None)
+
+    class Order(ClusterActor[None]):
+        def run(self) -> str:
+            try:
+                self.node.step("pay", task.using(**option))
+            except InvalidRequest as error:
+                return str(error)
+            return ""
+
+    with LocalActor(Order) as order:
+        assert f"with {next(iter(option))}=" in order.ask(Order.run)
+
+
+def test_a_local_actor_runs_the_task_in_place(node):
+    @node.task(name="double", limit=1)
+    def double(number: int) -> int:
+        return 2 * number
+
+    class Order(ClusterActor[None]):
+        def run(self) -> int:
+            return self.node.step("double", double.using(priority=1), 21)
+
+    with LocalActor(Order) as order:
+        assert order.ask(Order.run) == 42
