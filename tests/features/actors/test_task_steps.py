@@ -256,7 +256,7 @@ def test_wait_for_actors_waits_for_the_task(node):
 
 def test_a_call_finds_its_plain_function_although_no_worker_has_its_task(node):
     world = World(node, is_async=False)
-    functions = [Cluster().task(name="gone")(lambda: "task")]
+    functions = [Cluster(node_id="unused").task(name="gone")(lambda: "task")]
     world.start(lambda call: step(call, "pay", functions[-1]))
     answer = world.submit()
     world.wait_until_left()
@@ -290,7 +290,7 @@ def test_a_requeue_runs_a_declined_task_again(world):
 
     world.start(story)
     world.send()
-    eventually(lambda: world.status.letters)
+    eventually(lambda: world.status.dead_letters)
     bank.error = None
     world.node.actor_operator(world.name).requeue(key="ada")
     eventually(lambda: bank.log == ["pay ada"])
