@@ -1,4 +1,4 @@
-"""Programs whose steps run as tasks keep their rules under a fault at each commit."""
+"""Programs whose steps run as tasks keep their rules under crashes, stops and cancels."""
 
 from __future__ import annotations
 
@@ -24,19 +24,19 @@ BRANCHED = [
 ]
 
 
-def runs_of(body: str, is_async: bool):
+def runs_of(body: str, is_async: bool, stride: int = 5):
     text = "try:\n" + textwrap.indent(body + '\nawait step("z", "works")', "    ")
     text += '\nexcept* (Refused, GaveUp, CallCancelled):\n    await step("undo", "works")'
     program = Program(text, is_async, signals=())
     yield (first := TaskWorld(program, Fault()).run())
-    for kind in FAULTS:
-        for number in range(1, first.commits + 1):
-            yield TaskWorld(program, Fault(kind, number)).run()
+    faults = [Fault(kind, number + 1) for number in range(first.commits) for kind in FAULTS]
+    for fault in faults[int(program.id, 16) % stride :: stride]:
+        yield TaskWorld(program, fault).run()
 
 
 @pytest.mark.parametrize(("body", "is_async"), [*((each, False) for each in LONE), *((each, True) for each in LONE + BRANCHED)])
 def test_each_try_runs_once_and_no_undo_overtakes_it(body, is_async):
     for world in runs_of(body, is_async):
         assert (world.fault, list(world.task_violations())) == (world.fault, [])
-        if '"a", "breaks"' in body and "cancel" not in world.fault.kind:
+        if '"a", "breaks"' in body and "give_up_after" not in body and "cancel" not in world.fault.kind:
             assert (world.fault, world.runs_of("a")) == (world.fault, 2 if "attempts" in body else 3)

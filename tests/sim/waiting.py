@@ -82,7 +82,9 @@ def has_news(table: ActorTable, party: Party, waiting: Got) -> bool:
     has_outcome = any(entry.size and entry.id in waiting.ids for entry in table.journals.entries(party.actor, row))
     rows = table.keyed[party.actor].rows
     first = next(rows.messages(rows.head(party.key))).message
-    return has_outcome or table.journals.is_cancel_pending(party, Identity.of(first))
+    # A call that has asked its task to stop has acted on its cancel, and must wait for that task.
+    stops_task = any(each.key == party.key and each.kind == "step" and each.digest for each in table.waits[party.actor])
+    return has_outcome or (table.journals.is_cancel_pending(party, Identity.of(first)) and not stops_task)
 
 
 def leftovers(table: ActorTable) -> list[object]:
