@@ -136,7 +136,7 @@ class Signals(dict[str, Table[Signal]]):
     ) -> SignalOutcome | str:
         others = [each for each in others if each is not unfit]
         if len(others) >= MAX_SIGNALS:
-            return f"the message has {MAX_SIGNALS:,} signals, which is the limit; let its waits take some, or send the events as messages"
+            return f"the message has got {MAX_SIGNALS:,} signals, which is the limit; send a stream of events as messages"
         if (size := len(command.data) + sum(len(each.data) for each in others)) > MAX_SIGNAL_TOTAL:
             return f"the signals of the message would have {size:,} bytes, and the limit is {MAX_SIGNAL_TOTAL:,}; send ids in place of data"
         number = _next_number(others)
