@@ -156,7 +156,9 @@ class StateCore:
         self._format = FormatGate(node, self.state, ports, self._propose_for_format, self._admit, limits or SetLimits())
         self._format_sessions = count(1)
         self._stores = store_node.StoreNode(self.state, of_values)
-        self._actors = actor_node.ActorReads(node, self.state, ports, self.progress, self._propose)
+        self.actors_ahead = 0.0  # The clock of actors is ahead by this many seconds. Only a test with a single node changes that.
+        of_actors = attrs.evolve(ports, wall=lambda: ports.wall() + self.actors_ahead)
+        self._actors = actor_node.ActorReads(node, self.state, of_actors, self.progress, self._propose)
         self._aside = StandingAside(node, ports, self._propose, self.progress)
         self._processes.gives_up = self._aside.gives_up
         self._bulk_reads: deque[tuple[StateRead, LightFuture]] = deque()  # the first one is being answered
@@ -397,7 +399,7 @@ class StateCore:
         """
         state, index, version = self.state, self.progress.applied, self.state.ownership.version
         state.actors.clock.entry = entry
-        state.actors.clock.time = time
+        state.actors.clock.time = time + self.actors_ahead
         postponed = () if self._may_read else TABLE_OPS
         is_compared = state.format >= FORMAT_14
         epoch = state.epoch

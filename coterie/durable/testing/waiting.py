@@ -1,4 +1,4 @@
-"""Lets a test wait for the actors of a real node, and fire their timers."""
+"""Lets a test wait for the actors of a real node, and move their time."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from coterie.sdk.link import Link
 from coterie.state.codec import decode_result
 from coterie.state.commands import Counted
 from coterie.state.durable.asks import Party
+from coterie.state.durable.commands import FireTimers
 from coterie.state.durable.letter_queries import decode_letters
 from coterie.state.durable.letters import Letter
 from coterie.state.durable.pending import MAX_TIMERS, PendingTimer, PendingWork, decode_timers, decode_work
@@ -35,8 +36,12 @@ class Receivers(Protocol):
     def starting_classes(self) -> set[str]: ...
 
 
+class ActorClock(Protocol):
+    actors_ahead: float
+
+
 class ActorWaiter:
-    """Serves one call of `wait_for_actors` or `fire_timers`.
+    """Serves one call of `wait_for_actors`, `fire_timers` or `advance`.
 
     Args:
         receivers: Those of the running nodes. The cluster can't tell whether an `on_start` has ended.
@@ -90,6 +95,23 @@ class ActorWaiter:
             count += result.count if isinstance(result, Counted) else 0
             self.wait()
         return count
+
+    def advance(self, clock: ActorClock, seconds: float) -> None:
+        """Move the clock from one due time to the next, and wait for the effects of each."""
+        until = time.monotonic() + self._timeout
+        # Real time passes in addition, so two sleeps of a day end within two days, however slow the work between them is.
+        end = clock.actors_ahead + seconds
+        self.wait()
+        while (ahead := decode_work(self._read("pending_work")).next_due / 1000 - time.time()) <= end:
+            if time.monotonic() >= until:
+                raise TimeoutError(
+                    f"not within {self._timeout:g} s: all that is due within {seconds:g} s, since each tick of a timer runs; "
+                    "advance by less, or raise timeout=…"
+                )
+            clock.actors_ahead = max(clock.actors_ahead, ahead)
+            self._link.ask(request(FireTimers()))
+            self.wait()
+        clock.actors_ahead = end
 
     def _read(self, op: str, *values: object) -> bytes:
         return self._link.ask(StateRead(op, pack(values)))

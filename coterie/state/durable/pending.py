@@ -15,7 +15,9 @@ import msgspec
 
 from coterie.state.durable.asks import Party
 from coterie.state.durable.journal_values import mark_of
+from coterie.state.durable.messages import Identity
 from coterie.state.durable.table import ActorTable
+from coterie.state.durable.timers import NEVER
 from coterie.state.durable.waiting_calls import WaitingCalls
 
 QUERIES: Final = ("pending_work", "pending_timers")
@@ -38,6 +40,7 @@ class PendingWork(NamedTuple):
     unsent: int  # The number of rows in the outbox.
     sent: int  # The number of rows that have ever left the outbox.
     last_letter: int
+    next_due: int = NEVER  # The earliest Unix time at which a timer, a wait or a pause is due, in milliseconds.
 
 
 class PendingTimer(NamedTuple):
@@ -57,7 +60,8 @@ def answer(table: ActorTable, op: str, data: bytes, wall: float) -> PendingWork 
     if op == "pending_timers":
         return sorted(islice(_timers(table, *msgspec.msgpack.decode(data, type=tuple[str, str, str])), MAX_TIMERS + 1))
     actors = {name: _work_of(table, name, wall) for name in table}
-    return PendingWork(actors, len(table.outbox), table.sent, table.open_letters.last_id)
+    next_due = min((timers.next_due for timers in table.timers.values()), default=NEVER)
+    return PendingWork(actors, len(table.outbox), table.sent, table.open_letters.last_id, next_due)
 
 
 def _work_of(table: ActorTable, name: str, wall: float) -> ActorWork:
@@ -86,10 +90,13 @@ def _rests(table: ActorTable, party: Party, wall: float) -> bool:
     calls = WaitingCalls(table)
     if not calls.only_waits(party):
         return False
+    if (first := table.first_mail(party)) is not None and table.journals.is_cancel_pending(party, Identity.of(first)):
+        return False
     if (wait := next(table.waits.of(party), None)) is None:
         return True
     # One of several waits may have just ended. The call has then reacted once it has begun a further wait, or has had time for that.
-    entries = [each for each in calls.entries_beside(party, wait) if not mark_of(each)]
+    # A mark with a size is an outcome too, such as that of a cancel.
+    entries = [each for each in calls.entries_beside(party, wait) if each.size or not mark_of(each)]
     latest_outcome = max((each.since + each.took for each in entries if each.size), default=0.0)
     latest_beginning = max((each.since for each in entries if not each.size), default=0.0)
     return latest_outcome <= max(latest_beginning + ROUNDING, wall - REACTION)
