@@ -693,6 +693,32 @@ def list_patches(target: Target, name: str, patch: str, marked: bool, key: str |
     print_answer(_run(target, name, actor_calls.patches(patch, marked, key, limit), "pages read"), "patches_view", output)
 
 
+@actors.command("verify", epilog=examples("actors verify", "order shop.app:cluster", "order shop.app:cluster --key 42"))
+@NAME
+@click.argument("app")
+@KEY
+@flag(
+    "patience",
+    "Seconds that one replay may take.",
+    variable=False,
+    type=click.IntRange(1, 86400),
+    default=60,
+    show_default=True,
+    metavar="N",
+)
+@target_options("15s")
+@OUTPUT
+def verify_calls(target: Target, name: str, app: str, key: str | None, patience: int, output: str | None) -> None:
+    """Check new code against the calls in flight, before you deploy it.
+
+    APP is MODULE:NAME, as for `coterie worker`. No step runs, and nothing is stored or sent. Code outside steps does run.
+    Exit code 1: a call would stop. Exit code 2: none would, but some could not be checked.
+    """
+    from coterie.cli.verify import verify
+
+    verify(name, app, key or "", patience, partial(_get, target, "actor-replay", name), output)
+
+
 @actors.command("pause", epilog=examples("actors pause", "cart"))
 @NAME
 @target_options("15s")

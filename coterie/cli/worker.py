@@ -41,7 +41,7 @@ def run_worker(target: str, log_level: str, log_format: str, flags: Mapping[str,
     outlive_reloads()
     handler = configure(log_level, log_format, sys.stderr)  # before the import, so that the application can replace it
     try:
-        work_until_stopped(_load(target), target)
+        work_until_stopped(load_cluster(target), target)
     finally:
         logs.backlog.drain(FLUSH_TIMEOUT)
         handler.close()
@@ -79,7 +79,8 @@ def work_until_stopped(cluster: Cluster | AsyncCluster, target: str) -> None:
                 _work(cluster, target, over, stopped_by)
 
 
-def _load(target: str) -> Cluster | AsyncCluster:
+def load_cluster(target: str) -> Cluster | AsyncCluster:
+    """Import the cluster object MODULE:NAME. Raises CommandError."""
     module_name, _, path = target.partition(":")
     if not all(part.isidentifier() for part in (*module_name.split("."), *path.split("."))):
         raise CommandError(f"{target!r} is not MODULE:NAME; for the variable `cluster` in shop/app.py, give shop.app:cluster")

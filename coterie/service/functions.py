@@ -266,6 +266,7 @@ class Functions:
 
     def configure(self, config: Config) -> Config:
         """Return the configuration with a handler for each topic function."""
+        unstarted.check_start()
         unstarted.cancel(config.node_id)
         self.loop.use_running()
         if child_role.is_child():

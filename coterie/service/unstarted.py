@@ -12,6 +12,7 @@ import logging
 import os
 import sys
 import threading
+from collections.abc import Callable
 from typing import Final
 
 from coterie.actors.host_process import forks, green
@@ -25,6 +26,7 @@ _SPAWNERS: Final = ("multiprocessing.popen_spawn_posix", "multiprocessing.popen_
 _unstarted: Final[dict[str, bool]] = {}  # {id of a node: whether the main program created its cluster object}
 _timers: Final[dict[str, threading.Timer]] = {}
 _warned: Final[set[str]] = set()
+_refusals: Final[list[Callable[[], object]]] = []  # not empty in a process that only inspects the application
 
 
 class _Timer(threading.Timer):
@@ -33,13 +35,23 @@ class _Timer(threading.Timer):
         green.may_end(self)  # decorators often run before the monkey-patching
 
 
+def forbid_starts(refuse: Callable[[], object]) -> None:
+    """Let each start of a cluster object in this process call a function that raises."""
+    _refusals.append(refuse)
+
+
+def check_start() -> None:
+    for refuse in _refusals:
+        refuse()
+
+
 def expect_start(node: str, in_main: bool) -> None:
     """Warn once, unless `cancel` is called within `PATIENCE`.
 
     Args:
         in_main: Also warn if the program ends earlier. Other modules are imported by tools too, such as Django's `manage.py`.
     """
-    if node in _warned:
+    if node in _warned or _refusals:
         return
     cancel(node)
     _unstarted[node] = in_main

@@ -30,6 +30,7 @@ HTTP = {
     "GET /actor-methods": READ,
     "GET /actor-paths": OPERATE,
     "GET /actor-patches": OPERATE,
+    "GET /actor-replay": OPERATE,
     "POST /accept-path": OPERATE,
     "GET /actor-history": OPERATE,
     "POST /erase-rows": OPERATE,

@@ -5,6 +5,7 @@ HTTP and `ActorOperator` both send an `Operate`, so they share the checks and th
 
 from __future__ import annotations
 
+import base64
 import json
 import re
 import time
@@ -73,6 +74,7 @@ MESSAGE_ID: Final = re.compile(r"[0-9]{1,20}-[0-9]{1,20}")  # This pattern match
 PATH_ID: Final = re.compile(r"[0-9a-f]{12}")  # This pattern matches a `Departed.id`.
 JOURNAL_ROW: Final = re.compile(r"([0-9a-f]{80})?")  # This pattern matches a `JournalRow`.
 WAIT_ROW: Final = re.compile(r"([0-9a-f]{2}){0,64}")  # This pattern matches an `OpenWait.row`.
+REPLAY_QUERIES: Final = (path_queries.PATCHES, "key_details", "adopted_journal", "answers", row_queries.QUERY)
 
 
 class Archive(NamedTuple):
@@ -559,6 +561,19 @@ def _patches(node: Node, document: Document) -> Procedure[Document]:
     return shown_paths.patches_document((yield from _path_page(node, path_queries.PATCHES, query)))
 
 
+def _replay(node: Node, document: Document) -> Procedure[Document]:
+    """Pass on a read of `coterie actors verify`, which decodes it as a worker does."""
+    fields = _fields(document, "query", "data")
+    if (query := fields.get("query")) not in REPLAY_QUERIES:
+        raise InvalidRequest(f"query={shown(query)}: give one of {', '.join(REPLAY_QUERIES)}")
+    try:
+        data = decode_base64(str(fields.get("data")))
+    except ValueError:
+        raise InvalidRequest("data: give the query's arguments in base64") from None
+    answer: bytes = yield node.read(StateRead(query, data))
+    return {"data": base64.b64encode(answer).decode()}
+
+
 def _accept(node: Node, document: Document) -> Procedure[Document]:
     fields = _fields(document, "path", "key", "after")
     path = fields.get("path")
@@ -581,6 +596,7 @@ READS: Final[dict[str, Route]] = {
     "actor-methods": _methods,
     "actor-paths": _paths,
     "actor-patches": _patches,
+    "actor-replay": _replay,
 }
 TOTALS: Final = ("actor-methods",)  # These reads return no keys or values, so HTTP allows them to the role `read`.
 CHANGES: Final[dict[str, Route]] = {

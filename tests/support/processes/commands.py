@@ -38,9 +38,9 @@ except Exception:
 """
 
 
-def clusterctl(*arguments: str, timeout: float = 60) -> subprocess.CompletedProcess[str]:
+def clusterctl(*arguments: str, timeout: float = 60, cwd: Path = ROOT) -> subprocess.CompletedProcess[str]:
     """Run `coterie` to its end in another process, with standard output in a pipe."""
-    done = run_script(MAIN, *arguments, node=arguments[:1] == ("run",), timeout=timeout)
+    done = run_script(MAIN, *arguments, cwd=cwd, node=arguments[:1] == ("run",), timeout=timeout)
     crashed = done.returncode < 0 or done.returncode == CRASHED
     assert not crashed, f"coterie {' '.join(arguments)} crashed, or did not end within {timeout} s:\n{done.stdout}{done.stderr}"
     return done

@@ -8,6 +8,7 @@ from coterie.state.durable.commands import RegisterActor
 from coterie.state.durable.messages import Ask, Output
 from coterie.state.durable.pending import REACTION, ActorWork
 from coterie.state.durable.repairs import PauseActor, SkipMessage
+from coterie.state.durable.timers import NEVER
 from tests.support.cores.journals import ADA, BOB, TILL, mail_for
 from tests.support.cores.keys import START, timer
 from tests.support.cores.reads import ReadCalls
@@ -111,7 +112,7 @@ def test_the_outbox_and_the_latest_letter_are_counted(calls):
     calls.send(ADA)
     calls.give_up(ADA)
     calls.commit(TILL, outputs=[Output("publish", "orders", b"1")] * 2)
-    assert calls.of_work("pending_work")[1:] == (2, 1, 1)
+    assert calls.of_work("pending_work")[1:] == (2, 1, 1, NEVER)
 
 
 def test_timers_are_selected_by_actor_key_and_name(calls, monkeypatch):

@@ -1,0 +1,1 @@
+"""Replays the calls in flight with new code, for `coterie actors verify`."""
