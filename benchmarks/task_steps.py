@@ -46,7 +46,7 @@ def _add_calls(keys: range) -> None:
     while len(_stopped) < keys.stop:
         time.sleep(0.1)
     time.sleep(1)  # The threads of the instances end meanwhile.
-    print(f"{keys.stop:,} calls wait: {len(_started) - len(_stopped)} instances, {threading.active_count()} threads")
+    print(f"{keys.stop:,} calls wait: {len(_started) - len(_stopped)} instances, {threading.active_count()} threads", flush=True)
 
 
 def main() -> None:

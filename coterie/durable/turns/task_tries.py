@@ -29,6 +29,8 @@ class TaskWaits(RetriedWaits):
     def __init__(self, turn: Waiter, around: Surroundings, message: Identity, cursor: Cursor, began: float, blocks: bool) -> None:
         super().__init__(turn, around, message, cursor, began, blocks)
         self._stopped: dict[Tracked, None] = {}  # The method has stopped these steps, but their tasks may still run.
+        # The latest outcome of these steps says that their tasks have stopped. Asking again could make the call leave and return for ever.
+        self._at_rest: set[Tracked] = set()
 
     def _is_doomed(self, wait: Tracked) -> bool:
         """Return whether a failed `gather` cancels a wait as soon as nothing runs."""
@@ -39,6 +41,7 @@ class TaskWaits(RetriedWaits):
         assert isinstance(wait.start, StepStart)
         request = self._new_request(wait, wait.phase if wait.phase is TrackedPhase.ENDED else TrackedPhase.WAITING)
         assert isinstance(request, StepStart)
+        self._at_rest.discard(wait)
         request.task = b"" if stops else wait.start.task
         request.number = wait.failures
         batch = self._turn.batch()
@@ -52,7 +55,8 @@ class TaskWaits(RetriedWaits):
             super()._begin_try(wait)
 
     def _end_for_good(self, wait: Tracked, kind: MarkKind) -> None:
-        if not is_task(wait.start) or wait.phase is TrackedPhase.PAUSED or kind is MarkKind.EXHAUSTED:
+        has_no_task = wait.phase is TrackedPhase.PAUSED or wait in self._at_rest or kind is MarkKind.EXHAUSTED
+        if has_no_task or not is_task(wait.start):
             super()._end_for_good(wait, kind)
         elif wait.interruption is None:
             wait.interruption = kind
@@ -120,6 +124,7 @@ class TaskWaits(RetriedWaits):
         elif wait.interruption is not None:
             super()._end_for_good(wait, wait.interruption)
         elif ending is TaskEnding.STOPPED:  # `_try` finds the reason again, unless a failed `gather` cancels the wait first.
+            self._at_rest.add(wait)
             wait.error = wait.error or (TaskFailed(text) if self._is_doomed(wait) else None)
             self._move(wait, TrackedPhase.HELD)
         elif ending is TaskEnding.FAILED:
