@@ -53,7 +53,7 @@ class TaskTry(NamedTuple):
 
 
 class TaskEnding(StrEnum):
-    """The `target` of a step's outcome if its task has no result. The values are stored."""
+    """The stored `target` of a step's outcome if its task has no result."""
 
     FAILED = "task failed"  # The error is unexpected.
     RAISED = "task raised"  # The error is deliberate.
