@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import itertools
 import json
+import logging
 import statistics
 import tempfile
 import time
@@ -93,6 +94,7 @@ def main() -> None:
     parser.add_argument("--orders", type=int, default=1000, help="the orders of each kind in each round")
     parser.add_argument("--rounds", type=int, default=7)
     options = parser.parse_args()
+    logging.getLogger("coterie.n1.audit").setLevel(logging.ERROR)  # Each step of an import would write a line.
     rounds = range(options.rounds)
     with tempfile.TemporaryDirectory() as data_dir, connect(data_dir) as cluster:
         cluster.register(Order, name="order", each="key")

@@ -10,7 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from coterie.durable.turns.waits import Waits
 from coterie.state.durable.adoption import Adoption
+from coterie.state.durable.shown import Shown
 from tests.sim.programs import adopted
 from tests.sim.programs.adopted import AdoptedWorld, adopted_runs, adoption_programs
 from tests.sim.programs.asked import asked_programs
@@ -18,6 +20,7 @@ from tests.sim.programs.bugs import BUGS
 from tests.sim.programs.check import inspections_for, judged, runs_of
 from tests.sim.programs.grammar import Program, failure_programs
 from tests.sim.programs.path_grammar import path_programs
+from tests.sim.programs.showing_world import ShowingWorld
 from tests.sim.programs.waiting_grammar import waiting_programs
 from tests.sim.programs.waiting_world import WaitingWorld
 
@@ -90,6 +93,22 @@ def test_a_call_misses_no_outcome_at_whichever_pass_of_its_loop_it_is_inspected(
 @pytest.mark.parametrize("words", ['expect("q"', "allow_cancel"])
 def test_queues_of_signals_and_allowed_cancels_outlast_faults(words: str) -> None:
     check(having(waiting_programs(), words), stride=7)
+
+
+@pytest.mark.ci
+def test_a_show_changes_no_path_and_no_replay_takes_it_back() -> None:
+    runs = [run for program in waiting_programs()[::29] for run in runs_of(program, 11, ShowingWorld)]
+    assert [str(run) for run in runs if run.violation] == []
+    assert any(len(run.world.attempts) > 1 and run.world.progress for run in runs)
+
+
+@pytest.mark.ci
+def test_a_show_in_a_replay_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    def show_at_once(waits: Waits, shown: Shown) -> None:
+        waits._turn.batch().notes().shown = shown
+
+    monkeypatch.setattr(Waits, "show", show_at_once)
+    assert any(run.summary == "taken back" for program in waiting_programs()[::29] for run in runs_of(program, 11, ShowingWorld))
 
 
 @pytest.mark.ci

@@ -33,6 +33,13 @@ class Booking(ClusterActor[None]):
         self.node.show(View("approved"), labels={"status": "approved", "customer": customer})
 
 
+class Order(ClusterActor[None]):
+    def place(self) -> None:
+        for name in ("reserve", "card", "ship"):
+            self.node.show(View(name), labels={"status": name})
+            self.node.step(name, lambda: None)
+
+
 class Poll(AsyncClusterActor[None]):
     may_end: ClassVar[threading.Event]
 
@@ -91,6 +98,15 @@ def test_a_coroutine_shows_beside_open_waits_and_another_one_reads_that(node):
         asyncio.run(vote())
     finally:
         Poll.may_end.set()
+
+
+def test_a_reply_follows_the_last_show_of_its_call(node):
+    node.register(Order, name="order", each="key")
+    orders = [node.actor_named("order", Order, key=key) for key in range(20)]
+    for order, reply in [(order, order.submit(Order.place)) for order in orders]:
+        reply.get(timeout=TIMEOUT)
+        assert order.shown(View) == View("ship")
+    assert [node.count_actor_keys("order", labels={"status": name}) for name in ("reserve", "card", "ship")] == [0, 0, 20]
 
 
 def test_callers_and_the_command_line_find_keys_by_labels(node):

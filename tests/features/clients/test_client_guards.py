@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import queue
 import socket
 import struct
@@ -275,6 +276,21 @@ def test_under_a_digest_a_reader_gets_the_application_s_messages_but_not_celery_
         operator.broadcast(route.name, b"news")
         assert private.get(WAIT).endswith(b"arguments")
         assert public.get(WAIT) == b"news"
+
+
+def test_a_reader_sees_neither_shown_values_nor_labels(port: Port) -> None:
+    labels = {name * 200: "ü" * 100 for name in "abcdefgh"}
+    line = json.dumps({"key": "b1", "shown": {"value": 7}, "labels": labels})
+    with port.client(TOKENS["read"]) as reader, port.client(TOKENS["operate"]) as operator:
+        operator.actor_operator("showing").import_keys([line])
+        for read, expected in (
+            (lambda client: client.actor_named("showing", key="b1").shown(int), 7),
+            (lambda client: next(client.actor_named("showing", key="b1").watch_shown(int)), 7),
+            (lambda client: list(client.actor_keys("showing", labels=labels)), ["b1"]),
+        ):
+            assert read(operator) == expected
+            with pytest.raises(AccessDenied):
+                read(reader)
 
 
 def test_a_reader_sees_no_error_texts(port: Port) -> None:

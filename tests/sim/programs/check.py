@@ -43,9 +43,9 @@ class Run(NamedTuple):
         return "\n".join([title, world.program.source, *deployed, *signals, *earlier, *attempts])
 
 
-def runs_of(program: Program, stride: int = 1) -> Iterator[Run]:
+def runs_of(program: Program, stride: int = 1, kind: type[World] | None = None) -> Iterator[Run]:
     """Run it without a fault, and then with one of every `stride` faults."""
-    kind = AskedWorld if program.is_ask else World if program.signals is None else WaitingWorld
+    kind = kind or (AskedWorld if program.is_ask else World if program.signals is None else WaitingWorld)
     first = kind(program, Fault()).run()
     yield judged(first)
     for fault in _faults_for(first)[int(program.id, 16) % stride :: stride]:
