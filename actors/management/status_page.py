@@ -15,7 +15,7 @@ from typing import Final
 # The scripts share one scope, and run in this order.
 PARTS: Final = {
     "style": ("style.css", "views.css"),
-    "script": ("elements.js", "overview.js", "navigation.js", "states.js", "history.js", "activity.js", "keys.js", "main.js"),
+    "script": ("elements.js", "overview.js", "navigation.js", "errors.js", "states.js", "history.js", "activity.js", "keys.js", "main.js"),
 }
 
 

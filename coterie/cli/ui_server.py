@@ -25,11 +25,12 @@ PATHS: Final = (
     "/actor-rows",
     "/actor-history",
     "/actor-calls",
+    "/actor-errors",
     "/actor-waits",
     "/actor-methods",
 )  # what the page fetches
 _OF_TASKS: Final = tuple(f"/{action}-tasks" for action in ("retry", "cancel", "delete", "pause", "resume"))
-ACTIONS: Final = (*_OF_TASKS, "/retry-actor", "/requeue-letters", "/cancel-message", "/signal-message")  # what it posts
+ACTIONS: Final = (*_OF_TASKS, "/retry-actor", "/requeue-letters", "/dismiss-letters", "/cancel-message", "/signal-message")  # what it posts
 MAX_BODY: Final = 16_384  # bytes of an action. JSON can make a key six times as long
 
 

@@ -25,6 +25,7 @@ HTTP = {
     "GET /actor-keys": OPERATE,
     "GET /actor-rows": OPERATE,
     "GET /actor-calls": OPERATE,
+    "GET /actor-errors": OPERATE,
     "GET /actor-waits": OPERATE,
     "POST /signal-message": OPERATE,
     "GET /actor-methods": READ,

@@ -43,10 +43,11 @@ function openCall(actor, call, {time, canCancel}, isGrouped) {
   return make("li", {"data-id": JSON.stringify([actor, key, call.message])},
     make("span", null, key && `${actor} `, make("b", null, keyLink(actor, key)), " ", call.message && code(oneLine(callText(call)))),
     make("span.actions", {"data-id": "actions"}, call.reason && action("Retry", "retry-actor", {actor, key}),
-      canCancel && call.message ? make("span", {"data-id": "cancel"}, cancelButton(actor, key, call.message, call.method)) : null),
+      canCancel && call.message && !call.cancel ? make("span", {"data-id": "cancel"}, cancelButton(actor, key, call.message, call.method)) : null),
     make("small", null, joined([`for ${ago(Math.max(0, time - call.since))}`, last && `last attempt (number ${last.number}) ended at ${instant(last.time)}`, state, givingUp(call, time),
       call.waiting > 1 && `${plural(call.waiting - 1, "message")} behind it`, call.unlistedSteps && `${plural(call.unlistedSteps, "step")} not listed`,
       !call.steps && "its steps are not listed", !canCancel && "cancelling needs a process of 0.12.0"])),
+    call.cancel && make("span.warn", null, call.cancel === "removed" ? "It is cancelled, and will not run." : "A cancel is pending. A running step finishes first, so the call may still succeed."),
     (call.waits ?? []).map(wait => make("p.wait", null, make("span", null, "It ", waitText(wait), make("small", null, waitTimes(wait, time))), signalButton(actor, key, call.message, wait))),
     isGrouped ? null : call.reason && make("span.bad", null, call.reason), call.findings.map(text => make("span.warn", null, text)),
     timeline(steps.map(step => call.reason?.includes(step.error) ? {...step, error: null} : step)), folded("Traceback", call.traceback))
@@ -59,11 +60,13 @@ VIEWS.set("running", {
   fields: () => actorChoice(["", "all"]),
   async load(query) {
     const pages = await Promise.all(chosenActors(query).map(async actor => ({actor, ...await read("actor-calls", {actor, limit: query.actor ? 50 : LISTED})})))
-    const calls = pages.flatMap(page => page.calls.map(call => ({call, page}))).sort((a, b) => a.call.since - b.call.since)
+    await Promise.all(chosenActors(query).map(countErrors))
+    const calls = pages.flatMap(page => page.calls.map(call => ({...call, actor: page.actor, page}))).sort((a, b) => a.since - b.since)
     const idle = classes().filter(actor => actor.Waiting && pages.some(page => page.actor === actor.Name && !page.calls.length) && holdsUp(actor))
-    return [note(calls.length ? "The oldest call is first." : "No call is running or stuck now."), actorTrouble(idle).filter(Boolean).map(line => note(line)),
+    return [errorSummary(chosenActors(query), LISTED).map(line => make("p.warn", null, line)),
+      note(calls.length ? "The most frequent error is first, and then the oldest call." : "No call is running or stuck now."), actorTrouble(idle).filter(Boolean).map(line => note(line)),
       classes().filter(actor => actor.OpenWaits && pages.some(page => page.actor === actor.Name)).map(actor => note(`${actor.Name} has `, waitsLink(actor), ".")),
-      cardsByError("calls", calls, ({call}) => call.reason, ({call, page}, isGrouped) => openCall(page.actor, call, page, isGrouped), "call"),
+      cardsByError("calls", calls, (call, isGrouped) => openCall(call.actor, call, call.page, isGrouped), "call"),
       pages.filter(page => page.more).map(({actor, sampled}) => note(link("running", {actor}, actor), ` has more calls${sampled ? ", and some may be older" : ""}. `,
         link("keys", {actor, stuck: true}, "List all its stuck keys"), ".")), otherActors(query)]
   },
@@ -71,19 +74,40 @@ VIEWS.set("running", {
 
 const waitsLink = actor => link("waits", {actor: actor.Name}, plural(actor.OpenWaits, "open wait"))
 
+const WAIT_ORDERS = new Map(Object.entries({newest: (a, b) => b.since - a.since, until: (a, b) => (a.until ?? 1e12) - (b.until ?? 1e12),
+  key: (a, b) => (a.key ?? "").localeCompare(b.key ?? "", "en", {numeric: true})}))
+
+// The node has the waits in no useful order, so the page reads them all.
+async function scanWaits({actor, after}, mine) {
+  const began = performance.now(), waits = []
+  if (began < mine.due) return mine.waits
+  for (let requests = 1; ; requests++) {
+    const asked = performance.now(), page = await read("actor-waits", {actor, after, limit: 1000})
+    waits.push(...page.waits)
+    after = page.next
+    if (!after || requests === SEARCH_REQUESTS || mine !== route) return Object.assign(mine, {due: nextScan(began), waits: {...page, waits}}).waits
+    await breathe(asked)
+  }
+}
+
 VIEWS.set("waits", {
   isLive: true,
   tab: "running",
   title: ({actor}) => `Waiting calls of ${actor}`,
-  fields: () => actorChoice(),
-  async load({actor, after}) {
-    const page = await read("actor-waits", {actor, after, limit: PAGE})
+  fields: () => [actorChoice(), textField("contains", "Contains", "key, method or name"),
+    choice("sort", "First", [["", "longest wait"], ["newest", "newest wait"], ["until", "next to end"], ["key", "by key"]])],
+  async load(query, mine) {
+    const {actor, contains = "", sort} = query, page = await scanWaits(query, mine), from = Math.max(0, parseInt(query.from) || 0)
+    const found = page.waits.filter(wait => hasText(contains, wait.key, wait.method, wait.name)).sort(WAIT_ORDERS.get(sort) ?? ((a, b) => a.since - b.since))
     const card = wait => make("li", {"data-id": JSON.stringify([wait.key, wait.kind, wait.name, wait.since])},
       make("span", null, make("b", null, keyLink(actor, wait.key)), " ", code(oneLine(wait.method ?? "on_receive")), " ", waitText(wait)),
       make("span.actions", null, signalButton(actor, wait.key, wait.message, wait), wait.message && cancelButton(actor, wait.key, wait.message, wait.method)),
       make("small", null, waitTimes(wait, page.time)))
     return [note(page.total ? `${plural(page.total, "wait is", "waits are")} open.` : "No call sleeps or waits for a signal."),
-      make("ul.cards", {"data-id": "waits"}, page.waits.map(card)), links(page.next && link("waits", {actor, after: page.next}, "Further waits"))]
+      contains ? note(`${number(found.length)} of ${plural(page.waits.length, "searched wait")} matched.`) : null,
+      page.next || query.after ? make("p.warn", null, `The search and the order cover only ${number(page.waits.length)} of them.`) : null,
+      make("ul.cards", {"data-id": "waits"}, found.slice(from, from + PAGE).map(card)),
+      links(from + PAGE < found.length && link("waits", {...query, from: from + PAGE}, "Further waits"), page.next && link("waits", {...query, from: null, after: page.next}, "Search further"))]
   },
 })
 
@@ -93,7 +117,7 @@ VIEWS.set("letters", {
   title: ({actor}) => `Dead letters of ${actor}`,
   async load({actor, after}) {
     const page = await read("actor-letters", {actor, after, limit: PAGE})
-    return [note(`${plural(page.total, "letter is", "letters are")} open.`), cardsByError("letters", page.letters, briefReason, (letter, isGrouped) => letterCard(actor, letter, isGrouped), "letter"),
+    return [note(`${plural(page.total, "letter is", "letters are")} open.`), letterCards("letters", actor, page.letters),
       links(page.next && link("letters", {actor, after: page.next}, "Later letters"), link("history", {actor, outcome: "letter"}, "Their attempts and steps"))]
   },
 })

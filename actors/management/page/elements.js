@@ -110,18 +110,6 @@ const block = text => make("pre", {tabindex: "0"}, text)
 const folded = (title, text) => text ? make("details", {"data-id": title}, make("summary", null, title), block(text)) : null
 const definitions = pairs => make("dl", null, pairs.filter(([, value]) => value).map(([name, value]) => [make("dt", null, name), make("dd", null, value)]))
 
-// Lists cards. Items with an equal error stand together under that error, and `card(item, isGrouped)` leaves it out.
-function cardsByError(id, items, errorOf, card, noun) {
-  const groups = new Map()
-  for (const item of items) {
-    const error = errorOf(item) || item
-    groups.set(error, [...groups.get(error) ?? [], item])
-  }
-  return make("ul.cards", {"data-id": id}, [...groups].map(([error, members]) => members.length < 2 ? card(members[0], false)
-    : make("li.group", {"data-id": `error ${error}`}, make("b", null, `The same error in ${plural(members.length, noun)}`), make("p.bad", null, error),
-      make("ul.cards", null, members.map(item => card(item, true))))))
-}
-
 // `null` interrupts the line. The newest value is at the right edge.
 function chart(values, most, label) {
   const at = (value, index) => `${(100 - (values.length - 1 - index) * 100 / (SAMPLES - 1)).toFixed(2)} ${(100 - 100 * value / most).toFixed(1)}`

@@ -138,6 +138,7 @@ VIEWS.set("history", {
     make("div", null, checkbox("suspect", "May have repeated an effect"), checkbox("warned", "Raised a warning"),
       checkbox("hadError", "Had an error"), checkbox("changed", "Changed state or rows"), checkbox("oldestFirst", "Oldest first"))],
   async load(query, mine) {
+    query.contains &&= query.contains.trim()
     const {actor} = query, waiting = await waitingMatches(query), page = await searchHistory(query, mine)
     const hasNoGaps = Object.keys(query).every(name => ["actor", "key", "after", "since", "until", "changed", "oldestFirst"].includes(name))
     if (hasNoGaps && (query.key || isNamed(actor))) await addEarlierStates(actor, query.oldestFirst === "true" ? [...page.found].reverse() : page.found)

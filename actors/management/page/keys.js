@@ -8,7 +8,7 @@ function keyItem(actor, key, isGrouped) {
     key.reason && !isGrouped ? make("span.bad", null, brief(key.reason)) : null)
 }
 
-const keyList = (actor, keys) => cardsByError("keys", keys, briefReason, (key, isGrouped) => keyItem(actor, key, isGrouped), "key")
+const keyList = (actor, keys) => cardsByError("keys", keys, (key, isGrouped) => keyItem(actor, key, isGrouped), "key")
 
 VIEWS.set("keys", {
   title: ({actor}) => ["Keys", actor && ` of ${actor}`],
@@ -17,6 +17,7 @@ VIEWS.set("keys", {
     const {actor, prefix, stuck, where = ""} = query, matches = condition(where)
     if (isNamed(actor)) return note("This actor has no keys. See the state and the calls of ", keyLink(actor), ".")
     let seen = 0, lacking = 0
+    if (stuck) await countErrors(actor)
     const page = await search(mine, query.after, async (after, most) => {
       const {keys, next} = await read("actor-keys", {actor, prefix, stuck, after, whole: true, knowsRows: true, limit: where ? SCANNED_KEYS : most}), found = []
       for (const key of keys) {
@@ -28,15 +29,16 @@ VIEWS.set("keys", {
       }
       return {found, next}
     }, found => keyList(actor, found))
-    return [where ? note(`${number(page.found.length)} of ${plural(seen, "searched key")} matched.`, lacking ? ` The field is missing in ${number(lacking)}.` : null)
+    return [stuck && errorSummary([actor], LISTED).map(line => make("p.warn", null, line)), where ? note(`${number(page.found.length)} of ${plural(seen, "searched key")} matched.`, lacking ? ` The field is missing in ${number(lacking)}.` : null)
       : note("To search the states, give any text, or a comparison such as ", code("balance < 0"), ", ", code("paid != billed"), " or ", code("$rows > 100"), "."),
       seen ? keyList(actor, page.found) : note("No key was found."),
       links(page.next && link("keys", {...query, after: page.next}, "Search further"),
+        prefix && !seen && link("keys", {...query, prefix: null, where: prefix}, "Search all keys and states for this text"),
         prefix && !page.found.some(key => key.key === prefix) && link("key", {actor, key: prefix}, `Past calls of the key ${oneLine(prefix)}`))]
   },
 })
 
-const messageText = message => oneLine(`${message.method ?? message.class ?? "on_receive"}(${message.arguments?.map(each => `${each.name}=${valueOf(each)}`).join(", ") ?? decoded(message.data)})`)
+const messageText = message => oneLine(`${message.method ?? message.class ?? "on_receive"}(${message.cancelled ? "…" : message.arguments?.map(each => `${each.name}=${valueOf(each)}`).join(", ") ?? decoded(message.data)})`)
 const rowList = (page, shorten) => [page.lost ? make("p.bad", null, "Damage on a disk has destroyed some of these rows.") : null,
   definitions(page.items.map(row => [code(oneLine(JSON.stringify(row.id))), code(shorten(decoded(row.data)))]))]
 

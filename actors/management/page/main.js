@@ -46,6 +46,7 @@ async function fetchRepairs(part) {
   const turn = part.asked = (part.asked ?? 0) + 1
   try {
     const page = JSON.parse(await get(`${part.path}?${new URLSearchParams({actor: name, limit: LISTED, ...part.query})}`), exact)
+    if (part.id === "stuck") await Promise.all([name, ...mostStuck()].map(countErrors))
     if (name !== part.name || turn < part.answered) return
     Object.assign(part, {answered: turn, rows: page[part.field]})
     section.className = ""
@@ -56,17 +57,25 @@ async function fetchRepairs(part) {
   showRepairs(latest.status)
 }
 
+const LETTER_IS_CLOSED = "This letter is already requeued or dismissed."
+
+async function dismissLetter(body) {
+  const {count} = JSON.parse(await get("dismiss-letters", {method: "POST", body, signal: AbortSignal.timeout(30000)}))
+  return count ? "1 letter dismissed." : LETTER_IS_CLOSED
+}
+
 // Retries or requeues in steps. Returns what has happened, in words.
 async function repair(verb, body) {
   const sums = {retried: 0, requeued: 0, outdated: 0, refused: 0}
   let notice = ""
-  for (;;) {
+  for (let isFirst = true; ; isFirst = false) {
     const answer = JSON.parse(await get(verb, {method: "POST", body: JSON.stringify(body), signal: AbortSignal.timeout(30000)}))
     for (const field in sums) sums[field] += answer[field] ?? 0
     notice = answer.notice || notice
     const text = [verb === "retry-actor" ? `${plural(sums.retried, "key")} retried` : `${plural(sums.requeued, "letter")} requeued`,
       sums.outdated && `${number(sums.outdated)} closed as outdated`, sums.refused && `${number(sums.refused)} refused`].filter(Boolean).join(", ")
     if (body.key && !sums.retried) return "Nothing was retried: the call is running, or has ended."
+    if (body.through === body.after + 1 && isFirst && !Object.values(sums).some(Boolean)) return LETTER_IS_CLOSED
     if (!answer.next) return `${text}${notice && `: ${notice}`}.`
     say(`${text} so far…`)
     body = {...body, after: answer.next, through: answer.through}  // `through` leaves out the letters that fail again meanwhile
@@ -113,12 +122,14 @@ async function act({verb, body, question}) {
     if (verb === "details") await toggleDetails(JSON.parse(body).id)
     else if (verb === "cancel-message") say(await cancelMessage(body))
     else if (verb === "signal-message") say(await signalMessage(body))
+    else if (verb === "dismiss-letters") say(await dismissLetter(body))
     else if (REPAIRS.some(part => part.verb === verb)) say(await repair(verb, JSON.parse(body)))
     else say(await change(verb, JSON.parse(body)))
   } catch (error) {
     say(error.status ? error.message : "The node did not answer. The request may have taken effect.", true)
   }
   latest.busy = false
+  for (const scan of [route, ...errorCounts.values()]) scan.due = 0
   showWork()
   tick()
 }
@@ -184,6 +195,7 @@ function failed(error) {
   update($("quorum"))
   update($("leader"))
   update($("trouble"))
+  update($("causes"))
   if (error.status === 401) {
     const sent = sessionStorage.getItem("token")
     sessionStorage.removeItem("token")
@@ -207,6 +219,7 @@ async function tick() {
 }
 
 function useNewToken() {
+  errorCounts.clear()
   for (const part of REPAIRS) Object.assign(part, {denied: false, rows: null})
   $("login").hidden = true
   route = currentRoute()
@@ -224,7 +237,8 @@ $("all-tasks").onclick = () => { latest.allTasks = !latest.allTasks; showWork() 
 $("failed-name").onchange = () => { latest.failedName = $("failed-name").value; latest.failed = []; showWork(); fetchTasks(latest.status) }
 for (const part of REPAIRS) $(`${part.id}-name`).onchange = event => { Object.assign(part, {name: event.target.value, rows: null}); showWork(); fetchRepairs(part) }
 window.onhashchange = () => takeToken() ? useNewToken() : navigate()
-document.querySelector("main").onclick = event => { if (event.target.dataset?.verb) act({...event.target.dataset}) }
+// The second click of a double click could hit the button of the next item, which has moved up meanwhile.
+document.querySelector("main").onclick = event => { if (event.target.dataset?.verb && event.detail < 2) act({...event.target.dataset}) }
 document.onvisibilitychange = tick
 takeToken()
 route = currentRoute()

@@ -45,8 +45,8 @@ function formOf({name, view, query}) {
   }
   form.onsubmit = event => {
     event.preventDefault()
-    // An input drops the line breaks of a key, so an untouched one keeps the value of the address.
-    const values = [...new FormData(form)].map(([field, value]) => [field, shown.get(field) === value ? query[field] : value])
+    // An input drops the line breaks of a key, so an untouched one keeps the value of the address. Pasted text often has spaces around it.
+    const values = [...new FormData(form)].map(([field, value]) => [field, shown.get(field) === value ? query[field] : shown.has(field) ? value.trim() : value])
     history.pushState(null, "", address(name, Object.fromEntries(values)))
     route = {...currentRoute(), keepsForm: true}
     showRoute()
@@ -117,6 +117,10 @@ async function loadView(mine) {
   }
 }
 
+// These leave the node half of the time during a search, and nine tenths if the page repeats a scan by itself.
+const breathe = began => new Promise(resume => setTimeout(resume, performance.now() - began))
+const nextScan = began => began + 10 * (performance.now() - began)
+
 // One request looks at few items, so that it holds up no node. This repeats it until a page is full, or the user leaves.
 // Meanwhile it shows `preview(found)`.
 async function search(mine, after, step, preview) {
@@ -128,6 +132,6 @@ async function search(mine, after, step, preview) {
     if (!after || found.length >= PAGE || requests === SEARCH_REQUESTS || mine !== route) return {...page, found}
     if (page.found.length) update($("content"), preview(found))
     showProgress(`Searching… ${number(found.length)} found so far.`)
-    await new Promise(resume => setTimeout(resume, performance.now() - began))  // leaves half of the time to the node's work
+    await breathe(began)
   }
 }

@@ -322,7 +322,7 @@ function showJobs(status) {
 
 const memory = bytes => bytes < 1e5 ? `${number(bytes / 1024)} KiB` : `${(bytes / 2 ** 20).toFixed(1)} MiB`
 
-const byUrgency = actors => [...actors].sort((a, b) => holdsUp(b) - holdsUp(a) || !a.Problems.length - !b.Problems.length)
+const byUrgency = actors => [...actors].sort((a, b) => holdsUp(b) - holdsUp(a) || !a.Problems.length - !b.Problems.length || (b.StuckKeys ?? 0) - (a.StuckKeys ?? 0))
 
 function actorTrouble(actors) {
   const troubled = byUrgency(actors).filter(actor => actor.Problems.length), more = troubled.length - 3
@@ -387,25 +387,31 @@ function keyCard(actor, row, isGrouped) {
 }
 
 function letterCard(actor, letter, isGrouped) {
-  const given = letter.arguments?.map(each => `${each.name}=${valueOf(each)}`).join(", ") ?? "…"
+  const given = letter.arguments?.map(each => `${each.name}=${valueOf(each)}`).join(", ") ?? "…", range = {actor, after: letter.id - 1, through: letter.id}
   return make("li", {"data-id": letter.id}, make("span", null, make("b", null, keyLink(actor, letter.key)), " ", make("code", null, oneLine(`${letter.method || "on_receive"}(${given})`))),
-    make("span.actions", null, action("Requeue", "requeue-letters", {actor, after: letter.id - 1, through: letter.id})),
+    make("span.actions", null, action("Requeue", "requeue-letters", range),
+      action("Dismiss", "dismiss-letters", {...range, onlyListed: true}, `Dismiss ${letter.method || "the message"} of ${letter.key || actor}? It will not run again, and nothing undoes its steps.`)),
     isGrouped ? null : make("span.bad", null, brief(letter.reason)), make("small", null, `failed ${moment(letter.time)}`))
 }
 
+const letterCards = (id, actor, letters) => cardsByError(id, letters, (letter, isGrouped) => letterCard(actor, letter, isGrouped), "letter")
 const briefReason = item => item.reason && brief(item.reason)
 
 // Each list shows one actor at a time. It has that actor's `name`, and its `rows` once they are fetched.
 const REPAIRS = [
-  {id: "stuck", count: actor => (actor.StuckKeys ?? 0) + (actor.HungKeys ?? 0), path: "actor-keys", query: {stuck: true}, field: "keys", card: keyCard, noun: "key",
+  {id: "stuck", count: actor => (actor.StuckKeys ?? 0) + (actor.HungKeys ?? 0), path: "actor-keys", query: {stuck: true}, field: "keys", cards: stuckCards,
     label: "Retry all", verb: "retry-actor", items: "stuck keys", command: "coterie actors keys --stuck"},
-  {id: "open", count: actor => actor.DeadLetters - actor.UnkeptLetters, path: "actor-letters", query: {}, field: "letters", card: letterCard, noun: "letter",
+  {id: "open", count: actor => actor.DeadLetters - actor.UnkeptLetters, path: "actor-letters", query: {}, field: "letters",
+    cards: (actor, rows, count, command) => [letterCards("cards", actor, rows), rest(count - rows.length, command)],
     label: "Requeue all", verb: "requeue-letters", items: "open letters", command: "coterie actors letters"},
 ]
 
+const mostStuck = () => classes().filter(actor => actor.StuckKeys).sort((a, b) => b.StuckKeys - a.StuckKeys).slice(0, 3).map(actor => actor.Name)
+
 function showRepairs(status) {
+  update($("causes"), errorSummary(mostStuck(), 3).map(line => make("li", null, line)))
   for (const part of REPAIRS) {
-    const actors = (status.Actors ?? []).filter(part.count), chosen = actors.find(actor => actor.Name === part.name) ?? actors[0]
+    const actors = (status.Actors ?? []).filter(part.count).sort((a, b) => part.count(b) - part.count(a)), chosen = actors.find(actor => actor.Name === part.name) ?? actors[0]
     if (chosen?.Name !== part.name) Object.assign(part, {name: chosen?.Name, rows: null})
     $(`${part.id}-part`).hidden = !chosen
     if (!chosen) continue
@@ -413,7 +419,7 @@ function showRepairs(status) {
     update($(`${id}-name`), actors.map(actor => make("option", {value: actor.Name}, `${actor.Name} (${number(part.count(actor))})`)))
     $(`${id}-name`).value = name
     update($(`${id}-all`), rows && action(part.label, part.verb, {actor: name}, `${part.label} ${part.items} of ${name}? It has ${number(count)} now.`))
-    update($(id), rows && [cardsByError("cards", rows, briefReason, (row, isGrouped) => part.card(name, row, isGrouped), part.noun), rest(count - rows.length, part.command)],
+    update($(id), rows && part.cards(name, rows, count, part.command),
       part.denied ? make("p.soft", null, "The list and its actions need a token with the role operate.") : null)
   }
 }

@@ -31,11 +31,15 @@ function differences(before, after) {
 
 const unescaped = json => json.replace(/\\(?:["\\/bfnrt]|u[0-9a-f]{4})/g, found => JSON.parse(`"${found}"`))
 
-// Returns a test of a listed key for "balance < 0" or "paid != billed". Any other text must occur in the state.
+// The detour through upper case makes "ß" and "ss" equal.
+const caseless = text => text.normalize().toLowerCase().toUpperCase()
+const hasText = (text, ...places) => places.some(place => caseless(place ?? "").includes(caseless(text.trim())))
+
+// Returns a test of a listed key for "balance < 0" or "paid != billed". Any other text must occur in the key or its state.
 function condition(text) {
   const [, path, operator, given] = text.match(/^\s*([^\s<>=!]+)\s*(<=|>=|!=|==?|<|>)\s*(\S.*?)\s*$/) ?? []
-  const occursIn = state => state.includes(text) || unescaped(state).includes(text)
-  if (!path) return key => occursIn(decoded(key.data ?? ""))
+  const occursIn = (key, state) => !text || hasText(text, key.key, state, unescaped(state))
+  if (!path) return key => occursIn(key, decoded(key.data ?? ""))
   const comparable = (json, read = unescaped) => {
     const bare = read(String(json).replace(/^"(.*)"$/s, "$1"))
     return /^-?\d+$/.test(bare) ? BigInt(bare) : bare.trim() && !isNaN(bare) ? Number(bare) : bare
@@ -43,7 +47,7 @@ function condition(text) {
   return key => {
     const state = decoded(key.data ?? ""), fields = leaves(state).set("$bytes", key.stateBytes ?? 0).set("$rows", key.rowCount ?? 0).set("$timers", key.timerCount)
     // Text such as a URL may only look like a comparison.
-    if (!fields.has(path)) return occursIn(state) || null
+    if (!fields.has(path)) return occursIn(key, state) || null
     const left = comparable(fields.get(path)), right = fields.has(given) ? comparable(fields.get(given)) : comparable(given, String)
     // The user may have typed the value as it is, or copied its JSON.
     const isEqual = [right, comparable(fields.get(given) ?? given)].some(each => (typeof left === "string") === (typeof each === "string") && left == each)

@@ -260,8 +260,9 @@ class Cursor:
             came += ", with another key or other arguments"
         return PathChanged(
             f"this attempt has left the path of the earlier ones, so it has begun nothing: it {came}, but they had "
-            f"{listed(map(self._describe, expected))}. Go back to the earlier code, put the change behind self.node.patched, or see "
-            f"`coterie actors paths {as_argument(self._actor)}` and accept the new path. If the code is unchanged, make it take the same "
+            f"{listed(map(self._describe, expected))}. Go back to the earlier code, put the change behind self.node.patched, or, if no "
+            f"renamed or moved step can repeat an effect such as a payment, see `coterie actors paths {as_argument(self._actor)}` and "
+            "accept the new path. If the code is unchanged, make it take the same "
             "path each time: take changing values from steps, and create the tasks for asyncio.as_completed first"
             + (_ADOPTED if self.is_adopted and self._may_undo_step(instead) else "")
         )
@@ -271,8 +272,8 @@ class Cursor:
         events = _shown(self.path.events[place] for place in sorted(self._beginnings[each] for each in steps))
         self.departure = Departure(self.path.departure.number + 1, events, events)
         return PathChanged(
-            f"this attempt has begun no further step, because {problem}. If the new inputs are right, see "
-            f"`coterie actors paths {as_argument(self._actor)}` and accept them"
+            f"this attempt has begun no further step, because {problem}. If the new inputs are right, and can't repeat an effect "
+            f"such as a payment, see `coterie actors paths {as_argument(self._actor)}` and accept them"
         )
 
     def _may_undo_step(self, instead: Sequence[PathEvent]) -> bool:

@@ -38,7 +38,7 @@ from coterie.proto.packing import pack
 from coterie.proto.untrusted import decode_base64, dump_json, shown
 from coterie.state.codec import decode_result
 from coterie.state.commands import Command, Refused, Stepped
-from coterie.state.durable import call_queries, history_queries, path_queries, row_queries, wait_queries
+from coterie.state.durable import call_queries, error_queries, history_queries, path_queries, row_queries, wait_queries
 from coterie.state.durable.commands import ChangeKey, DeleteActor, DismissLetters
 from coterie.state.durable.key_queries import decode_key, decode_key_details
 from coterie.state.durable.letter_queries import LetterList, decode_letters
@@ -236,6 +236,12 @@ def _calls(node: Node, document: Document) -> Procedure[Document]:
     if page.refusal:
         raise actors_api.refusal(page.refusal)
     return shown_calls.calls_document(page, time.time())
+
+
+def _errors(node: Node, document: Document) -> Procedure[Document]:
+    fields = _fields(document, "after")
+    answer = yield node.read(StateRead(error_queries.QUERY, pack((name_of(fields), text_of(fields, "after")))))
+    return actors_api.errors_document(error_queries.decode_groups(answer))
 
 
 def _waits(node: Node, document: Document) -> Procedure[Document]:
@@ -438,7 +444,8 @@ def _requeue(node: Node, document: Document) -> Procedure[Document]:
 
 def _dismiss(node: Node, document: Document) -> Procedure[Document]:
     """Take one step if the request has `after`, and otherwise all."""
-    fields = _fields(document, "key", "method", "after", "through")
+    fields = _fields(document, "key", "method", "after", "through", "onlyListed")
+    only_listed = optional(fields, "onlyListed", switch)
     command, total = yield from _selection(node, fields, "dismiss")
     command = command._replace(most=DISCARD_STEP)
     is_step = fields.get("after") is not None
@@ -450,7 +457,7 @@ def _dismiss(node: Node, document: Document) -> Procedure[Document]:
         step = Stepped({"dismissed": (yield from _all_steps(node, command))})
     count = step.counts.get("dismissed", 0)
     answer: Document = {"dismissed": count > 0}
-    if step.next is None and not command.key and not command.method:
+    if step.next is None and not (command.key or command.method or only_listed):
         answer["dismissed"] |= revision_of((yield node.send(request(DismissLetters(command.actor))))) > 0
     return answer | {"count": count, "total": total, "next": step.next, "through": command.through} if is_step else answer
 
@@ -592,6 +599,7 @@ READS: Final[dict[str, Route]] = {
     "actor-history": _history,
     "actor-letters": _letters,
     "actor-calls": _calls,
+    "actor-errors": _errors,
     "actor-waits": _waits,
     "actor-methods": _methods,
     "actor-paths": _paths,

@@ -25,6 +25,7 @@ from coterie.proto.untrusted import decode_base64, encode_base64, shown
 from coterie.state.codec import decode_result
 from coterie.state.commands import Conflict, Counted, Progress, Stepped
 from coterie.state.durable.commands import ChangeKey, ReplaceState
+from coterie.state.durable.error_queries import GroupPage
 from coterie.state.durable.key_queries import (
     MAX_PAGE,
     Activity,
@@ -118,7 +119,7 @@ def _activity(activity: Activity) -> Document:
     messages = [
         {"id": id_of_message(each), "time": each.time, "ask": each.asks}
         | _call(each.data or b"", each.headers)
-        | ({"cancelled": True} if removed_at(each) else {})
+        | ({"cancelled": True, "arguments": []} if removed_at(each) else {})
         for each in activity.messages
     ]
     return {
@@ -193,6 +194,17 @@ def keys_document(answer: bytes, whole: bool, as_lines: bool) -> Document:
             key = _summary(report)
             keys.append(key | _contents(report) | _rows(report, rows.get(key["key"])) | shown_document(showing.get(key["key"])))
     return {"keys": keys, "next": page.next or None}
+
+
+def errors_document(page: GroupPage) -> Document:
+    """Convert the read `stuck_groups` to the answer of GET /actor-errors."""
+    if page.refusal:
+        raise InvalidRequest(page.refusal)
+    groups = [
+        {"cause": each.cause, "step": each.step or None, "count": each.count, "keys": [_summary(KeyReport(head)) for head in each.heads]}
+        for each in page.groups
+    ]
+    return {"groups": groups, "next": page.next or None}
 
 
 def _rows(report: KeyReport, pages: dict[str, RowPage] | None) -> Document:

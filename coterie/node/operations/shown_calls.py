@@ -28,6 +28,8 @@ def _call(call: OpenCall) -> Document:
         "waiting": call.waiting,
         "node": call.node or None,
         "reason": call.error or None,
+        "failedStep": call.failed_step or None,
+        "cancel": call.cancel or None,
         "retryAt": None if call.needs_retry else call.retry_at or None,
         "needsRetry": call.needs_retry,
         "givesUp": _gives_up(call),

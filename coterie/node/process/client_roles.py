@@ -64,6 +64,7 @@ QUERIES: Final[dict[str, Role]] = {
     "labelled_keys": Role.OPERATE,
     "history": Role.OPERATE,
     "open_calls": Role.OPERATE,
+    "stuck_groups": Role.OPERATE,
     "method_totals": Role.OPERATE,
     "departures": Role.OPERATE,
     "patches": Role.OPERATE,

@@ -8,13 +8,14 @@ from __future__ import annotations
 import heapq
 from collections.abc import Iterator
 from itertools import chain, islice
-from typing import Annotated, Final, NamedTuple
+from typing import Annotated, Final, Literal, NamedTuple
 
 import msgspec
 
 from coterie.proto.record_batch import MESSAGE_ID_HEADER
 from coterie.state.durable.asks import Party
 from coterie.state.durable.calls import Tally
+from coterie.state.durable.error_queries import failed_step
 from coterie.state.durable.history_queries import arguments_contain, data_contains
 from coterie.state.durable.history_tables import Draft
 from coterie.state.durable.journal_entries import journal_key
@@ -26,6 +27,7 @@ from coterie.state.durable.messages import UNTIL_RETRY, Identity, Message, label
 from coterie.state.durable.repairs import id_of_message
 from coterie.state.durable.replies import unknown_actor, wrong_address
 from coterie.state.durable.table import ActorTable
+from coterie.state.durable.tombstones import removed_at
 from coterie.state.durable.wait_queries import ShownWait, some_waits
 
 CALLS: Final = "open_calls"
@@ -65,6 +67,8 @@ class OpenCall(msgspec.Struct, array_like=True):
     draft: Draft = Draft()
     steps: list[Outcome] | None = None  # The call's steps and asks. This is None if they are unknown, or too many to read.
     unlisted_steps: int = 0
+    failed_step: str = ""  # The name of the step or ask that has failed with `error`.
+    cancel: Literal["", "requested", "removed"] = ""  # The answer to a cancel that has not taken effect yet.
 
 
 class OpenCalls(msgspec.Struct, array_like=True):
@@ -198,9 +202,14 @@ def _add_message(table: ActorTable, party: Party, call: OpenCall, message: Messa
     call.draft = (table.histories[party.actor].drafts.get(row) or Draft())._replace(errors=(), restarts=())
     if (journal := table.journals.find(party, *place)) is None:
         call.steps = []
+        call.cancel = "removed" if removed_at(message) else ""
         return 0
     if journal.count > most_entries:  # Each entry has raised `journal.count`, so that count is an upper bound for the number of entries.
         return 0
+    if table.journals.is_cancel_pending(party, Identity.of(message)):
+        call.cancel = "requested"
+    if call.error:
+        call.failed_step = failed_step(list(table.journals.entries(party.actor, row)), call.error)
     steps = list(outcomes_of(table, party, row, journal))
     shown = heapq.nlargest(MAX_STEPS, steps, key=lambda step: (not step.size and not step.failure, step.begun))
     call.steps = sorted(shown, key=lambda step: step.begun)

@@ -91,9 +91,15 @@ def _has_failed(step: PastStep) -> bool:
 
 
 def data_contains(data: bytes, text: str) -> bool:
-    """Search for a text as it is, and as it stands inside a string of JSON."""
+    """Search for a text in any case, as it is and as it stands in a string of JSON."""
     forms = {text, json.dumps(text, ensure_ascii=False)[1:-1], json.dumps(text)[1:-1]}
-    return any(form.encode() in data for form in forms)
+    # Folding bytes is much faster than folding text, and is enough for ASCII.
+    folded = data.lower() if text.isascii() else data.decode(errors="replace").casefold().encode()
+    return any(form.casefold().encode() in folded for form in forms)
+
+
+def _has(whole: str, text: str) -> bool:
+    return text.casefold() in whole.casefold()
 
 
 def arguments_contain(label: str, arguments: Cut, text: str) -> bool:
@@ -103,7 +109,7 @@ def arguments_contain(label: str, arguments: Cut, text: str) -> bool:
     if "=" not in text or not label.endswith(METHOD):
         return False
     shown = kept_arguments_text(arguments.data, arguments.size)
-    return text in shown or text in _ESCAPE.sub(lambda found: json.loads(f'"{found[0]}"'), shown)
+    return _has(shown, text) or _has(_ESCAPE.sub(lambda found: json.loads(f'"{found[0]}"'), shown), text)
 
 
 def _errors_of(record: Record) -> list[str]:
@@ -120,7 +126,7 @@ def _contains(record: Record, text: str) -> bool:
         return True
     texts = [record.key, record.message_id, record.trace, *_errors_of(record), *record.findings]
     texts += (*(each.name for each in record.steps), *(name for name, _ in record.timers))
-    return any(text in each for each in texts) or any(data_contains(each.data, text) for each in _values_of(record))
+    return any(_has(each, text) for each in texts) or any(data_contains(each.data, text) for each in _values_of(record))
 
 
 def _count_cut(record: Record) -> int:

@@ -33,6 +33,7 @@ from coterie.actors.replication.messages import Topology
 from coterie.actors.runtime import LightFuture
 from coterie.state.durable import (
     call_queries,
+    error_queries,
     history_queries,
     key_queries,
     letter_queries,
@@ -69,6 +70,7 @@ _JOURNAL_QUERIES: Final = ("journal", "journal_page", "journal_path", "adopted_j
 _OWN_QUERIES: Final = ("actor", *_JOURNAL_QUERIES, news.QUERY, history_queries.QUERY, *call_queries.QUERIES, *_WAITING_QUERIES)
 QUERIES: Final = (
     *_OWN_QUERIES,
+    error_queries.QUERY,
     *key_queries.QUERIES,
     *letter_queries.QUERIES,
     *path_queries.QUERIES,
@@ -241,6 +243,8 @@ class ActorReads:
             return key_queries.answer(table, op, data, self._ports.wall())
         if op in call_queries.QUERIES:
             return call_queries.answer(table, op, data, self._ports.wall())
+        if op == error_queries.QUERY:
+            return error_queries.answer(table, data)
         if op == history_queries.QUERY:
             return history_queries.answer(table, history_queries.decode_history_query(data), self._ports.wall())
         if op == row_queries.QUERY:

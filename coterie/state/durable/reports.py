@@ -23,6 +23,7 @@ from coterie.state.durable.ask_rates import INTERVAL, AskRates, Sample, why_over
 from coterie.state.durable.asks import Party, Waiters
 from coterie.state.durable.calls import FAILED, FAILED_AGAIN, Tally
 from coterie.state.durable.commands import SendMail
+from coterie.state.durable.error_queries import cause_of
 from coterie.state.durable.findings import explain, where_to_look
 from coterie.state.durable.key_queries import HUNG, MAX_CALLEES, needs_retry, patience_for
 from coterie.state.durable.keys import Keys
@@ -49,6 +50,7 @@ DROPPED_FOR: Final = 900.0  # The warning about a dropped tell lasts this many s
 UNUSED_FOR: Final = 900.0  # The warning about unused outcomes lasts this many seconds.
 LONG_WAIT: Final = 300.0  # A message may wait this many seconds for a working actor before a warning. Tasks have the same limit.
 ON_TIME: Final = 1.0  # Timers count as on time if they are at most this many seconds late, as on a busy cluster.
+ERROR_SAMPLE: Final = 64  # A warning quotes an error of the most frequent class among this many stuck keys.
 SAMPLE: Final = 8  # To find the oldest message, we sample this many keys from each line, from each worker, and from the stuck keys.
 MOST_HUNG: Final = 16  # At most this many keys of each worker can count as hung.
 SEARCHED: Final = 32  # To find one that doesn't only wait, we look at this many grants of each worker, and asks to each callee.
@@ -225,7 +227,9 @@ def _ask_facts(waiters: Waiters, calls: WaitingCalls) -> AskFacts:
 
 def _key_facts(keys: Keys, asking: Container[str], waited_until: Callable[[str], float]) -> KeyFacts:
     rows = keys.rows
-    stuck = max(map(rows.head, islice(rows.stuck, SAMPLE)), key=needs_retry, default=None)
+    sample = [rows.head(key) for key in islice(rows.stuck, ERROR_SAMPLE)]
+    causes = Counter(cause_of(head.error) for head in sample)
+    stuck = max(sample, key=lambda head: (needs_retry(head), causes[cause_of(head.error)]), default=None)
     oldest = (
         held[key] for held in keys.grants.held.values() for key in _working(filterfalse(asking.__contains__, held), waited_until, MOST_HUNG)
     )

@@ -15,7 +15,7 @@ from urllib.parse import quote
 
 import pytest
 
-from coterie import ClusterActor, Deadlock, Rows
+from coterie import ClusterActor, Deadlock, RejectRecord, Rows
 from coterie.testing import LocalCluster
 from tests.support.browser import CHROMIUM, Browser
 from tests.support.waiting import TIMEOUT, eventually
@@ -89,10 +89,23 @@ def deliver(key: str) -> None:
         raise ConnectionError("the van is lost" if key == "odd" else "the depot is closed")
 
 
+def refuse(key: str) -> None:
+    raise ConnectionError(f"no answer for {key}")
+
+
 class Parcel(ClusterActor[dict[str, list[str]]]):
     def send(self) -> None:
         key = self.key
         self.node.using(give_up_after="3h").step("deliver", lambda: deliver(key))
+
+    def weigh(self) -> None:
+        raise KeyError("grams")
+
+    def insure(self, terms: str) -> None:
+        self.node.step(f"insure {HOSTILE[:11]}", refuse, self.key)
+
+    def lose(self) -> None:
+        raise RejectRecord(f"{self.key} is lost")
 
     def label(self, text: str, count: int = 1) -> None:
         self.state["lines"] = [text] * count
@@ -112,6 +125,11 @@ class Page(Browser):
         found = f"[...document.querySelectorAll({selector!r})].find(each => each.checkVisibility() && each.innerText.includes({text!r}))"
         eventually(lambda: self.run(f"(each => (each?.focus(), each === document.activeElement))({found})"), f"{text!r} in {selector}")
         self.call("Input.dispatchKeyEvent", type="keyDown", key="Enter", text="\r", windowsVirtualKeyCode=13)
+
+    def search(self, **fields: str) -> None:
+        for name, value in fields.items():
+            self.run(f"document.querySelector('[name={name}]').value = {json.dumps(value)}")
+        self.press("Show", "#view button")
 
     def check_widths(self, name: str) -> None:
         for width in (390, 1100):
@@ -206,7 +224,7 @@ def test_a_named_actor_has_the_view_of_a_key(page):
         page.node.actor_named("till", Stock).ask(Stock.take)
     page.visit("methods?actor=till")
     page.press("State", "[data-id=till] a")
-    page.wait_for("state 4 → 5", "[data-id=past]")
+    page.wait_for("state 1 → 2", "[data-id=past]")
 
 
 def test_a_refresh_keeps_the_focus_and_the_open_call(page):
@@ -242,7 +260,11 @@ def test_calls_without_a_history_are_retried_and_cancelled(page):
     page.run("void (window.confirm = () => true)")
     page.press("Cancel", "[aria-label='Cancel: hung']")
     page.wait_for("The call was asked to stop.", "#outcome")
+    page.wait_for("A cancel is pending.", "#content")
+    page.node.actor_named("unrecorded", Account, key="hung").tell(Account.deposit, 7)
     page.press("hung")
+    page.press("Cancel", "[data-id=mailbox] button")
+    page.wait_for("deposit(…)", "[data-id=mailbox]")
     page.wait_for('history="7d"', "[data-id=past]")
     GATE.set()
 
@@ -251,12 +273,18 @@ def test_a_waiting_call_gets_its_signal(page):
     signal = HOSTILE.replace("\n", "")
     page.node.register(Order, name="order", each="key")
     page.node.actor_named("order", Order, key="ada").tell(Order.place, "approval")
+    eventually(lambda: page.node.actor_operator("order").waits()["total"])
     page.node.actor_named("order", Order, key=HOSTILE).tell(Order.place, signal)
     page.visit("")
     page.press("2 open waits")
     page.wait_for("waits for the signal approval", "[data-id=waits]")
     page.wait_for("in 3\xa0days", "[data-id=waits]")
     page.check_widths("waits")
+    page.search(contains=" APPROVAL ")
+    page.wait_for("1 of 2 searched waits matched.", "#content")
+    for sort, first in (("key", "<img"), ("until", "ada"), ("newest", "<img")):
+        page.search(contains="", sort=sort)
+        page.wait_for(first, "[data-id=waits] b")
     page.press("ada")
     page.wait_for("It waits for the signal approval", "[data-id=mailbox]")
     page.check_widths("waiting-key")
@@ -292,12 +320,65 @@ def test_equal_errors_appear_once_and_a_stuck_call_says_when_it_gives_up(page):
     eventually(lambda: any(each.name == "parcel" and each.stuck_keys == 9 for each in page.node.status().actors))
     for view, part in (("", "#stuck"), ("keys?actor=parcel", "#content"), ("running?actor=parcel", "#content")):
         page.visit(view)
-        page.wait_for("The same error in 8", part)
+        page.wait_for("9 listed keys: ConnectionError" if "keys" in view else "9 keys: ConnectionError in the step deliver", part)
         assert [page.text(part).count(text) for text in ("the depot is closed", "the van is lost", "parcel-")] == [1, 1, 8]
         page.check_widths(f"grouped-{view.partition('?')[0]}")
     page.wait_for("gives up at ", "#content")
     assert page.text("#content").count("(in 3\xa0h)") == 9
     page.node.actor_operator("parcel").retry()
+
+
+def test_a_phone_begins_with_the_error_of_most_stuck_keys(page):
+    page.node.register(Parcel, name="outage", each="key", backoff=600)
+    page.node.actor_named("outage", Parcel, key="0").tell(Parcel.weigh)
+    for number in range(1, 41):  # The page needs several requests to count keys with such large messages.
+        page.node.actor_named("outage", Parcel, key=number).tell(Parcel.insure, "x" * 150_000)
+    page.show(390, 700)
+    page.visit("")
+    page.wait_for("40 keys of outage: ConnectionError in the step insure <img src=x>\n1 key of outage: KeyError", "#causes")
+    assert page.run("$('causes').getBoundingClientRect().bottom") < 700
+    page.check_widths("outage")
+    for view in ("running?actor=outage", "keys?actor=outage&stuck=true"):
+        page.visit("methods")
+        page.wait_for("Methods", "#title")
+        page.visit(view)
+        page.wait_for("40 keys of outage", "#content p")
+        page.wait_for("ConnectionError", "#content .group b")
+        page.check_widths(f"outage-{view[:4]}")
+    page.node.actor_operator("outage").pause()
+
+
+def test_letters_are_dismissed_and_a_double_click_requeues_one(page):
+    page.node.register(Parcel, name="lost", each="key")
+    operator = page.node.actor_operator("lost")
+    for count, key in enumerate("abc", 1):
+        page.node.actor_named("lost", Parcel, key=key).tell(Parcel.lose)
+        eventually(lambda count=count: operator.letters()["total"] == count)
+    operator.pause()
+    page.visit("letters?actor=lost")
+    page.wait_for("3 listed letters: RejectRecord", "#content")
+    page.check_widths("letters")
+    click = "document.querySelector('#content button').dispatchEvent(new MouseEvent('click', {{bubbles: true, detail: {}}}))"
+    page.run(click.format(1))
+    page.wait_for("2 letters are open.", "#content")
+    page.run(click.format(2))
+    page.run("void (window.confirm = () => true)")
+    page.press("Dismiss", "#content button")
+    page.wait_for("1 letter dismissed.", "#outcome")
+    assert [each["key"] for each in operator.letters()["letters"]] == ["c"]
+
+
+def test_a_search_ignores_case_and_pasted_spaces(page):
+    page.node.register(Parcel, name="names", each="key", history="1h")
+    for key, name in (("ada", "Müller"), ("bob", "Miller")):
+        page.node.actor_named("names", Parcel, key=key).ask(Parcel.label, name)
+    eventually(lambda: page.run("classes().some(each => each.Name === 'names')"))
+    for view, field, outcome in (("keys", "where", "1 of 2 searched keys"), ("history", "contains", "1 call found")):
+        page.visit(f"{view}?actor=names")
+        page.wait_for(f"{'Keys' if view == 'keys' else 'Past calls'} of names", "#title")
+        page.search(**{field: " müller\xa0"})
+        page.wait_for(outcome, "#content")
+        assert "Müller" in page.text("#content")
 
 
 def test_a_call_with_retries_shows_its_error_once_and_both_times(page):

@@ -70,7 +70,7 @@ def guarded(tmp_path: Path) -> Iterator[HttpServer]:
 def test_the_page_is_one_small_file_that_loads_nothing_else(guarded: HttpServer) -> None:
     status, headers, body = get(guarded.port, "/")
     text = body.decode()
-    assert (status, headers["content-type"], len(body) < 125_000) == (200, "text/html; charset=utf-8", True)
+    assert (status, headers["content-type"], len(body) < 135_000) == (200, "text/html; charset=utf-8", True)
     assert not re.search(r"<(script|link|img|iframe)[^>]+(src|href)=.(?!data:)|@import|url\(", text)
     assert set(re.findall(r"https?://[^\"\s]+", text)) == {"http://www.w3.org/2000/svg", "http://www.w3.org/1999/xhtml"}
     assert "default-src 'none'; script-src 'sha256-" in headers["content-security-policy"]

@@ -67,7 +67,7 @@ def test_a_changed_path_begins_nothing_until_the_old_code_is_back(story, version
     story.deploy(version)
     with pytest.raises(PathChanged, match=text) as raised:
         story.resume()
-    assert all(remedy in str(raised.value) for remedy in ("earlier code", "self.node.patched", "accept the new path"))
+    assert all(remedy in str(raised.value) for remedy in ("earlier code", "self.node.patched", "repeat an effect", "accept the new path"))
     assert (story.done, story.ended) == (["reserve", "card"], 0)
 
     story.deploy(FIRST)
