@@ -2,8 +2,22 @@
 
 const SCANNED_KEYS = 500  // by one request
 
+// Takes "status=paid, customer=Doe, Jane", or JSON for labels that this form can't express. Returns JSON.
+function labelsJson(text = "") {
+  if (!text.trim() || text.trim().startsWith("{")) return text.trim()
+  const pairs = text.split(/,(?=[^,=]*=)/).map(part => part.match(/^([^=]*)=(.*)$/s)?.slice(1).map(each => each.trim()))
+  if (!pairs.every(Boolean) || new Map(pairs).size < pairs.length)
+    throw Object.assign(new Error("Give each label once, with its value, such as status=paid, customer=ada."), {status: 400})
+  return JSON.stringify(Object.fromEntries(pairs))
+}
+
+const labelLinks = (actor, labels = {}) => Object.entries(labels).map(([name, value]) => {
+  const text = `${name}=${value}`, isPlain = [name, value].every(part => part === part.trim() && !/[={]/.test(part)) && !name.includes(",")
+  return link("keys", {actor, labels: isPlain ? text : JSON.stringify({[name]: value})}, oneLine(text))
+})
+
 function keyItem(actor, key, isGrouped) {
-  const facts = [key.rowCount && plural(key.rowCount, "row"), key.timerCount && plural(key.timerCount, "timer"), key.waiting && `${number(key.waiting)} waiting`]
+  const facts = [...labelLinks(actor, key.labels), key.rowCount && plural(key.rowCount, "row"), key.timerCount && plural(key.timerCount, "timer"), key.waiting && `${number(key.waiting)} waiting`]
   return make("li", null, make("span", null, make("b", null, keyLink(actor, key.key)), " ", key.data && code(oneLine(decoded(key.data)))), make("small", null, joined(facts)),
     key.reason && !isGrouped ? make("span.bad", null, brief(key.reason)) : null)
 }
@@ -12,14 +26,14 @@ const keyList = (actor, keys) => cardsByError("keys", keys, (key, isGrouped) => 
 
 VIEWS.set("keys", {
   title: ({actor}) => ["Keys", actor && ` of ${actor}`],
-  fields: () => [actorChoice(), textField("prefix", "Key, or its beginning"), textField("where", "State", "e.g. balance < 0"), checkbox("stuck", "Only stuck keys")],
+  fields: () => [actorChoice(), textField("prefix", "Key, or its beginning"), textField("labels", "Labels", "e.g. status=paid"), textField("where", "State", "e.g. balance < 0"), checkbox("stuck", "Only stuck keys")],
   async load(query, mine) {
-    const {actor, prefix, stuck, where = ""} = query, matches = condition(where)
+    const {actor, prefix, stuck, where = ""} = query, matches = condition(where), labels = labelsJson(query.labels)
     if (isNamed(actor)) return note("This actor has no keys. See the state and the calls of ", keyLink(actor), ".")
     let seen = 0, lacking = 0
     if (stuck) await countErrors(actor)
     const page = await search(mine, query.after, async (after, most) => {
-      const {keys, next} = await read("actor-keys", {actor, prefix, stuck, after, whole: true, knowsRows: true, limit: where ? SCANNED_KEYS : most}), found = []
+      const {keys, next} = await read("actor-keys", {actor, prefix, labels, stuck, after, whole: true, knowsRows: true, knowsShown: true, limit: where ? SCANNED_KEYS : most}), found = []
       for (const key of keys) {
         if (found.length === most) return {found, next: found.at(-1).key}
         const verdict = matches(key)
@@ -77,6 +91,7 @@ VIEWS.set("key", {
     const rows = (shown.rows ?? []).map(page => [make("p", null, link("rows", {actor, key, rows: page.name}, page.name), make("span.soft", null, `, ${plural(page.count, "row")}`)), rowList(page, oneLine)])
     return [section("state", "State", shown.data == null ? note(shown.lost ? "Damage on a disk has destroyed it." : "None is stored.") : block(indented(decoded(shown.data))),
       shown.paused ? make("p.warn", null, "The actor is paused.") : null),
+      shown.shown || shown.labels ? section("shown", "Shown", shown.shown && block(indented(decoded(shown.shown.data))), links(...labelLinks(actor, shown.labels))) : null,
       shown.waiting || open.calls.length ? section("mailbox", "Mailbox", mailbox(actor, key, shown, open)) : null,
       rows.length ? section("rows", "Rows", rows) : null, shown.timers.length ? section("timers", "Timers", timerList(shown)) : null, section("past", "Past calls", past)]
   },

@@ -104,6 +104,9 @@ class Parcel(ClusterActor[dict[str, list[str]]]):
     def insure(self, terms: str) -> None:
         self.node.step(f"insure {HOSTILE[:11]}", refuse, self.key)
 
+    def track(self, status: str, owner: str) -> None:
+        self.node.show({"note": HOSTILE}, labels={"status": status, "owner": owner})
+
     def lose(self) -> None:
         raise RejectRecord(f"{self.key} is lost")
 
@@ -379,6 +382,26 @@ def test_a_search_ignores_case_and_pasted_spaces(page):
         page.search(**{field: " müller\xa0"})
         page.wait_for(outcome, "#content")
         assert "Müller" in page.text("#content")
+
+
+def test_keys_are_found_by_their_labels(page):
+    page.node.register(Parcel, name="tracked", each="key")
+    for key, status, owner in (("p1", "on its way", "Doe, Jane"), ("p2", "lost", "Doe, Jane"), ("p3", "on its way", "<img src=x>, a=b ")):
+        page.node.actor_named("tracked", Parcel, key=key).ask(Parcel.track, status, owner)
+    found = "[...document.querySelectorAll('[data-id=keys] b')].map(each => each.innerText)"
+    page.visit("keys?actor=tracked")
+    page.wait_for("p3", "#content")
+    page.search(labels=" status = on its way, owner=Doe, Jane")
+    eventually(lambda: page.run(found) == ["p1"])
+    page.press("status=on its way")
+    eventually(lambda: page.run(found) == ["p1", "p3"])
+    page.press("owner=<img src=x>")
+    eventually(lambda: page.run(found) == ["p3"])
+    page.press("p3")
+    page.wait_for('"note": "<img src=x>', "[data-id=shown]")
+    page.check_widths("shown")
+    page.visit("keys?actor=tracked&labels=lost")
+    page.wait_for("Give each label once", "#progress")
 
 
 def test_a_call_with_retries_shows_its_error_once_and_both_times(page):
