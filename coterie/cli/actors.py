@@ -17,10 +17,11 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from coterie.cli import key_files
+from coterie.cli.actor_requests import AVAILABLE, get_actor, post_actor
 from coterie.cli.answers import print_answer
 from coterie.cli.choice import Choice, NoNode
 from coterie.cli.client import Target
-from coterie.cli.cluster import fetch_figures, fetch_status, old_voter, refusal
+from coterie.cli.cluster import fetch_figures, fetch_status, old_voter
 from coterie.cli.data import MAX_INPUT
 from coterie.cli.flags import OUTPUT, examples, flag, target_options
 from coterie.cli.maintenance import BUFFER_DIR
@@ -39,7 +40,6 @@ KEY: Final = flag("key", "One key of a class with keys.", variable=False, metava
 METHOD: Final = flag("method", "Only the letters that call this method, or whose message has this class.", variable=False, metavar="NAME")
 PREFIX: Final = flag("prefix", "Only the keys that begin with this text.", variable=False, default="", metavar="TEXT")
 PAGE: Final = 1000  # keys in one request
-AVAILABLE: Final = "actors are available"
 
 
 @click.group("actors", invoke_without_command=True, epilog=examples("actors", "", "--output json", "state billing"))
@@ -106,7 +106,7 @@ def list_keys(
     with Progress() as tell:
         while True:
             most = PAGE if order or count else min(PAGE, limit - len(keys))
-            page = _get(target, "actor-keys", name, prefix=prefix, stuck=str(stuck), after=after, limit=str(most), **search)
+            page = get_actor(target, "actor-keys", name, prefix=prefix, stuck=str(stuck), after=after, limit=str(most), **search)
             if any(not labels.items() <= key.get("labels", {}).items() for key in page["keys"]):
                 raise CommandError("this node ignores labels, because it has version 0.11.0; upgrade it", REFUSED)
             keys += [] if count else page["keys"]
@@ -245,7 +245,7 @@ actors.add_command(key_files.import_keys)
 @target_options("15s")
 def print_state(target: Target, name: str, key: str | None, show_revision: bool) -> None:
     """Print the stored state of an actor or a key, as JSON. Exit code 1: it has none."""
-    answer = _get(target, "actor-state" if key is None and not show_revision else "actor-key", name, key=key)
+    answer = get_actor(target, "actor-state" if key is None and not show_revision else "actor-key", name, key=key)
     if "lost" in answer:
         raise CommandError(f"actor {name}: damage on a disk has destroyed the state; replace or delete this key", REFUSED)
     if answer["data"] is None and key is not None:
@@ -481,7 +481,7 @@ def skip(target: Target, name: str, key: str | None, message: str | None, yes: b
     from coterie.node.operations import actor_calls
 
     if not yes and sys.stdin is not None and sys.stdin.isatty():
-        message = _confirm_skip(name, _get(target, "actor-key", name, key=key), message)
+        message = _confirm_skip(name, get_actor(target, "actor-key", name, key=key), message)
     try:
         answer = _run(target, name, actor_calls.skip(key, message))
     except CommandError as error:
@@ -716,7 +716,7 @@ def verify_calls(target: Target, name: str, app: str, key: str | None, patience:
     """
     from coterie.cli.verify import verify
 
-    verify(name, app, key or "", patience, partial(_get, target, "actor-replay", name), output)
+    verify(name, app, key or "", patience, partial(get_actor, target, "actor-replay", name), output)
 
 
 @actors.command("pause", epilog=examples("actors pause", "cart"))
@@ -725,7 +725,7 @@ def verify_calls(target: Target, name: str, app: str, key: str | None, patience:
 @OUTPUT
 def pause(target: Target, name: str, output: str | None) -> None:
     """Let no further call of an actor begin. Messages and due timers wait."""
-    print_result(_post(target, "pause-actor", name), f"{name}: paused", output)
+    print_result(post_actor(target, "pause-actor", name), f"{name}: paused", output)
 
 
 @actors.command("resume", epilog=examples("actors resume", "cart"))
@@ -734,7 +734,7 @@ def pause(target: Target, name: str, output: str | None) -> None:
 @OUTPUT
 def resume(target: Target, name: str, output: str | None) -> None:
     """End the pause of an actor."""
-    answer = _post(target, "resume-actor", name)
+    answer = post_actor(target, "resume-actor", name)
     print_result(answer, f"{name}: resumed" if answer["changed"] else f"{name}: it was not paused", output)
 
 
@@ -771,12 +771,12 @@ def _run[T](target: Target, name: str, calls: Calls[T], steps: str = "") -> T:
             tell(steps, done)
         try:
             if call.route.startswith("actor-"):
-                return _get(target, call.route, name, **call.fields)
+                return get_actor(target, call.route, name, **call.fields)
             # An unsupported node would ignore the fields that limit a change, such as the method of the letters to dismiss.
             if not is_checked and (old := old_voter(target.require_http(AVAILABLE).get("/status"))):
                 raise CommandError(f"nothing was changed: {old}", REFUSED)
             is_checked = True
-            return _post(target, call.route, name, repeatable=call.is_repeatable, **call.fields)
+            return post_actor(target, call.route, name, repeatable=call.is_repeatable, **call.fields)
         except CommandError as error:
             if error.code == REFUSED:
                 raise
@@ -787,24 +787,3 @@ def _run[T](target: Target, name: str, calls: Calls[T], steps: str = "") -> T:
             return actor_calls.run(calls, send)
     except CoterieError as error:
         raise (error.__cause__ if isinstance(error.__cause__, CommandError) else CommandError(str(error), REFUSED)) from None
-
-
-def _get(target: Target, route: str, name: str, **fields: str | None) -> Document:
-    from urllib.parse import urlencode
-
-    query = {field: value for field, value in {"actor": name, **fields}.items() if value is not None}
-    try:
-        encoded = urlencode(query)
-    except UnicodeEncodeError:
-        raise CommandError("a name or a key is not valid UTF-8; check the encoding of the terminal", REFUSED) from None
-    answer = target.require_http(AVAILABLE).get(f"/{route}?{encoded}")
-    if "error" in answer:
-        raise refusal(f"actor {name}", answer)
-    return answer
-
-
-def _post(target: Target, route: str, name: str, *, repeatable: bool = False, **fields: object) -> Document:
-    answer = target.require_http(AVAILABLE).post(route, {"actor": name, **fields}, repeatable)
-    if "error" in answer:
-        raise refusal(f"{route.partition('-')[0]} {name}", answer)
-    return answer
