@@ -6,6 +6,7 @@ import base64
 import contextlib
 import heapq
 import itertools
+import json
 import shlex
 import sys
 from collections.abc import Callable, Iterator
@@ -16,10 +17,11 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from coterie.cli import key_files
+from coterie.cli.actor_requests import AVAILABLE, get_actor, post_actor
 from coterie.cli.answers import print_answer
 from coterie.cli.choice import Choice, NoNode
 from coterie.cli.client import Target
-from coterie.cli.cluster import fetch_figures, old_voter, refusal
+from coterie.cli.cluster import fetch_figures, old_voter
 from coterie.cli.data import MAX_INPUT
 from coterie.cli.flags import OUTPUT, examples, flag, target_options
 from coterie.cli.maintenance import BUFFER_DIR
@@ -39,7 +41,6 @@ KEY: Final = flag("key", "One key of a class with keys.", variable=False, metava
 METHOD: Final = flag("method", "Only the letters that call this method, or whose message has this class.", variable=False, metavar="NAME")
 PREFIX: Final = flag("prefix", "Only the keys that begin with this text.", variable=False, default="", metavar="TEXT")
 PAGE: Final = 1000  # keys in one request
-AVAILABLE: Final = "actors are available"
 
 
 @click.group("actors", invoke_without_command=True, epilog=examples("actors", "", "--output json", "state billing"))
@@ -57,9 +58,24 @@ def actors(target: Target, output: str | None) -> None:
     print_answer({"Actors": found}, "actors_view", output)
 
 
-@actors.command("keys", epilog=examples("actors keys", "cart", "cart --stuck", "cart --largest", "cart --prefix eu/ --limit 1000"))
+def _read_labels(given: tuple[str, ...]) -> dict[str, str]:
+    labels: dict[str, str] = {}
+    for each in given:
+        name, separator, value = each.partition("=")
+        if not separator or name in labels:
+            raise click.UsageError("--label needs a name and a value, as in --label status=paid; give each name once")
+        labels[name] = value
+    return labels
+
+
+@actors.command(
+    "keys",
+    epilog=examples("actors keys", "cart", "cart --stuck", "cart --largest", "cart --prefix eu/ --limit 1000", "cart --label status=paid"),
+)
 @NAME
 @PREFIX
+@flag("label", "Only the keys that show this label. Repeat it for further labels.", variable=False, multiple=True, metavar="NAME=VALUE")
+@flag("count", "Print only the number of all such keys.", variable=False, is_flag=True)
 @flag("stuck", "Only the keys that keep failing, hang, wait long for an actor, or have an unreadable state.", variable=False, is_flag=True)
 @flag("largest", "The keys with the largest states first. This reads through all keys.", variable=False, is_flag=True)
 @flag("largest-rows", "Likewise, the keys with the most bytes in rows first.", variable=False, is_flag=True)
@@ -68,26 +84,43 @@ def actors(target: Target, output: str | None) -> None:
 @target_options("15s")
 @OUTPUT
 def list_keys(
-    target: Target, name: str, prefix: str, stuck: bool, largest: bool, largest_rows: bool, after: str, limit: int, output: str | None
+    target: Target,
+    name: str,
+    prefix: str,
+    label: tuple[str, ...],
+    count: bool,
+    stuck: bool,
+    largest: bool,
+    largest_rows: bool,
+    after: str,
+    limit: int,
+    output: str | None,
 ) -> None:
-    """List the keys of a class that have a state, timers or waiting messages."""
+    """List the keys of a class that have stored data or waiting messages."""
     if largest and largest_rows:
         raise click.UsageError("--largest and --largest-rows are two orders; give only one")
     order = "stateBytes" if largest else "rowBytes" if largest_rows else ""
+    labels = _read_labels(label)
+    search = {"labels": json.dumps(labels)} if labels else {}
     keys: list[Document] = []
     seen = 0
     with Progress() as tell:
         while True:
-            most = PAGE if order else min(PAGE, limit - len(keys))
-            page = _get(target, "actor-keys", name, prefix=prefix, stuck=str(stuck), after=after, limit=str(most))
-            keys += page["keys"]
+            most = PAGE if order or count else min(PAGE, limit - len(keys))
+            page = get_actor(target, "actor-keys", name, prefix=prefix, stuck=str(stuck), after=after, limit=str(most), **search)
+            if any(not labels.items() <= key.get("labels", {}).items() for key in page["keys"]):
+                raise CommandError("this node ignores labels, because it has version 0.11.0; upgrade it", REFUSED)
+            keys += [] if count else page["keys"]
             seen += len(page["keys"])
             tell("keys read", seen)
             if order:
                 keys = heapq.nlargest(limit, keys, key=lambda key: key.get(order) or 0)
             if (after := page["next"]) is None or (len(keys) >= limit and not order):
                 break
-    print_answer({"keys": keys, "next": after}, "keys_view", output)
+    if count:
+        print_answer({"count": seen}, "key_count_view", output)
+    else:
+        print_answer({"keys": keys, "next": after}, "keys_view", output)
 
 
 @actors.command("show", epilog=examples("actors show", "cart --key ada", "billing"))
@@ -213,7 +246,7 @@ actors.add_command(key_files.import_keys)
 @target_options("15s")
 def print_state(target: Target, name: str, key: str | None, show_revision: bool) -> None:
     """Print the stored state of an actor or a key, as JSON. Exit code 1: it has none."""
-    answer = _get(target, "actor-state" if key is None and not show_revision else "actor-key", name, key=key)
+    answer = get_actor(target, "actor-state" if key is None and not show_revision else "actor-key", name, key=key)
     if "lost" in answer:
         raise CommandError(f"actor {name}: damage on a disk has destroyed the state; replace or delete this key", REFUSED)
     if answer["data"] is None and key is not None:
@@ -449,7 +482,7 @@ def skip(target: Target, name: str, key: str | None, message: str | None, yes: b
     from coterie.node.operations import actor_calls
 
     if not yes and sys.stdin is not None and sys.stdin.isatty():
-        message = _confirm_skip(name, _get(target, "actor-key", name, key=key), message)
+        message = _confirm_skip(name, get_actor(target, "actor-key", name, key=key), message)
     try:
         answer = _run(target, name, actor_calls.skip(key, message))
     except CommandError as error:
@@ -560,16 +593,25 @@ def list_waits(target: Target, name: str, key: str | None, after: str | None, li
 @KEY
 @flag("message-id", "The message_id with which it was sent.", variable=False, metavar="TEXT")
 @flag("message", "Or else its id from `waits` or `show`.", variable=False, metavar="ID")
+@flag("signal-id", "The id of this value. Each further value of a signal needs its own.", variable=False, metavar="TEXT")
 @target_options("15s")
 @OUTPUT
 def send_signal(
-    target: Target, name: str, signal: str, value: str, key: str | None, message_id: str | None, message: str | None, output: str | None
+    target: Target,
+    name: str,
+    signal: str,
+    value: str,
+    key: str | None,
+    message_id: str | None,
+    message: str | None,
+    signal_id: str | None,
+    output: str | None,
 ) -> None:
     """Give a value to the wait_for of a message.
 
     SIGNAL is the name that the code gives to self.node.wait_for. VALUE is JSON. A repeat is safe.
-    It replaces a value that doesn't fit its type.
-    Exit code 1: the signal has another value, it is too late, or the message is unknown.
+    It replaces a value with the same id that doesn't fit its type.
+    Exit code 1: the id has another value, it is too late, or the message is unknown.
     """
     from coterie.node.operations import actor_calls
     from coterie.transport.json_text import compact_json
@@ -580,10 +622,10 @@ def send_signal(
         data = compact_json(value.encode())
     except ValueError as error:
         raise click.UsageError(f"the value is not JSON: {error}; give a value such as true, 7 or '\"text\"'") from None
-    answer = _run(target, name, actor_calls.signal(signal, data, key, message_id, message))
+    answer = _run(target, name, actor_calls.signal(signal, data, key, message_id, message, signal_id))
     outcomes = {
         "stored": "the signal is stored",
-        "conflict": "the message already has another value of this signal; only a value that doesn't fit its type can be replaced",
+        "conflict": "the message already has another value of this signal with that id; send a further value with its own --signal-id",
         "too_late": "it is too late, since the message has ended",
         "unknown": "the message is unknown",
     }
@@ -652,13 +694,39 @@ def list_patches(target: Target, name: str, patch: str, marked: bool, key: str |
     print_answer(_run(target, name, actor_calls.patches(patch, marked, key, limit), "pages read"), "patches_view", output)
 
 
+@actors.command("verify", epilog=examples("actors verify", "order shop.app:cluster", "order shop.app:cluster --key 42"))
+@NAME
+@click.argument("app")
+@KEY
+@flag(
+    "patience",
+    "Seconds that one replay may take.",
+    variable=False,
+    type=click.IntRange(1, 86400),
+    default=60,
+    show_default=True,
+    metavar="N",
+)
+@target_options("15s")
+@OUTPUT
+def verify_calls(target: Target, name: str, app: str, key: str | None, patience: int, output: str | None) -> None:
+    """Check new code against the calls in flight, before you deploy it.
+
+    APP is MODULE:NAME, as for `coterie worker`. No step runs, and nothing is stored or sent. Code outside steps does run.
+    Exit code 1: a call would stop. Exit code 2: none would, but some could not be checked.
+    """
+    from coterie.cli.verify import verify
+
+    verify(name, app, key or "", patience, partial(get_actor, target, "actor-replay", name), output)
+
+
 @actors.command("pause", epilog=examples("actors pause", "cart"))
 @NAME
 @target_options("15s")
 @OUTPUT
 def pause(target: Target, name: str, output: str | None) -> None:
     """Let no further call of an actor begin. Messages and due timers wait."""
-    print_result(_post(target, "pause-actor", name), f"{name}: paused", output)
+    print_result(post_actor(target, "pause-actor", name), f"{name}: paused", output)
 
 
 @actors.command("resume", epilog=examples("actors resume", "cart"))
@@ -667,7 +735,7 @@ def pause(target: Target, name: str, output: str | None) -> None:
 @OUTPUT
 def resume(target: Target, name: str, output: str | None) -> None:
     """End the pause of an actor."""
-    answer = _post(target, "resume-actor", name)
+    answer = post_actor(target, "resume-actor", name)
     print_result(answer, f"{name}: resumed" if answer["changed"] else f"{name}: it was not paused", output)
 
 
@@ -704,12 +772,12 @@ def _run[T](target: Target, name: str, calls: Calls[T], steps: str = "") -> T:
             tell(steps, done)
         try:
             if call.route.startswith("actor-"):
-                return _get(target, call.route, name, **call.fields)
+                return get_actor(target, call.route, name, **call.fields)
             # An unsupported node would ignore the fields that limit a change, such as the method of the letters to dismiss.
             if not is_checked and (old := old_voter(target.require_http(AVAILABLE).get("/status"))):
                 raise CommandError(f"nothing was changed: {old}", REFUSED)
             is_checked = True
-            return _post(target, call.route, name, repeatable=call.is_repeatable, **call.fields)
+            return post_actor(target, call.route, name, repeatable=call.is_repeatable, **call.fields)
         except CommandError as error:
             if error.code == REFUSED:
                 raise
@@ -720,24 +788,3 @@ def _run[T](target: Target, name: str, calls: Calls[T], steps: str = "") -> T:
             return actor_calls.run(calls, send)
     except CoterieError as error:
         raise (error.__cause__ if isinstance(error.__cause__, CommandError) else CommandError(str(error), REFUSED)) from None
-
-
-def _get(target: Target, route: str, name: str, **fields: str | None) -> Document:
-    from urllib.parse import urlencode
-
-    query = {field: value for field, value in {"actor": name, **fields}.items() if value is not None}
-    try:
-        encoded = urlencode(query)
-    except UnicodeEncodeError:
-        raise CommandError("a name or a key is not valid UTF-8; check the encoding of the terminal", REFUSED) from None
-    answer = target.require_http(AVAILABLE).get(f"/{route}?{encoded}")
-    if "error" in answer:
-        raise refusal(f"actor {name}", answer)
-    return answer
-
-
-def _post(target: Target, route: str, name: str, *, repeatable: bool = False, **fields: object) -> Document:
-    answer = target.require_http(AVAILABLE).post(route, {"actor": name, **fields}, repeatable)
-    if "error" in answer:
-        raise refusal(f"{route.partition('-')[0]} {name}", answer)
-    return answer

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Coroutine
 from datetime import timedelta, tzinfo
+from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, Unpack, overload
 
 from coterie.actors.errors import InvalidRequest
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
     from coterie.sdk.calls.hooks import TaskFailure
     from coterie.sdk.calls.run import Run
     from coterie.taskqueue.tasks.deferred import Batch
-    from coterie.taskqueue.tasks.task import Task, TaskDecorator
+    from coterie.taskqueue.tasks.task import StepCodec, Task, TaskDecorator
     from coterie.taskqueue.tasks.task_results import TaskResult
 
 P = ParamSpec("P")
@@ -168,6 +169,7 @@ class Decorators:
         backoff: str | float | timedelta = ...,
         concurrency: int | None = ...,
         limit: int | None = ...,
+        rate: str | None = ...,
         timeout: str | float | timedelta | None = ...,
         keep: str | float | timedelta | None = ...,
         grace: str | float | timedelta = ...,
@@ -189,6 +191,7 @@ class Decorators:
         backoff: str | float | timedelta = 1.0,
         concurrency: int | None = None,
         limit: int | None = None,
+        rate: str | None = None,
         timeout: str | float | timedelta | None = None,
         keep: str | float | timedelta | None = None,
         grace: str | float | timedelta = 10.0,
@@ -218,6 +221,7 @@ class Decorators:
             backoff: The longest pause before the first retry. It doubles with each retry, up to ten minutes.
             concurrency: How many of these tasks run at a time in each process. None: four, and a plain function shares `task_threads`.
             limit: How many of these tasks run at a time in the whole cluster. None: no limit.
+            rate: How many runs start in the whole cluster, such as "20/s" or "100/m". They are evenly spaced. None: no limit.
             timeout: Time after which an attempt is lost, and counts as failed. None: no limit.
             keep: How long the result and the `id` stay after the task's end. None: an hour, and the id at least 20 hours from its first use.
             grace: Time for an attempt to finish when its process stops gracefully.
@@ -230,13 +234,14 @@ class Decorators:
             from coterie.taskqueue.tasks.task import AnyTask, Task, options_for
 
         given = {"retries": retries, "backoff": backoff, "concurrency": concurrency, "limit": limit, "timeout": timeout}
-        given |= {"queue": queue, "process": process}
+        given |= {"queue": queue, "process": process, "rate": rate}
 
         def register(function: Callable[..., object], depth: int = 1) -> Any:
             names = sys._getframe(depth).f_locals  # annotations may use a class that is defined beside the function
             function = function.defined if isinstance(function, Task) else function
             options = options_for(function, name, keep, **given, grace=grace, ttl=ttl)
             task = AnyTask(function, options, self._task_node, names, on_commit)
+            task.step_codec = partial(_step_codec, options.name, function)
             task._using = task.using(priority=priority, expires=expires)._using
             self._functions.add_task(task)
             return task
@@ -369,3 +374,10 @@ class Decorators:
             return task._decode(name, data) if task is not None else payloads.decoder()(data)
 
         return TaskResult(id, self._task_node, decode)
+
+
+def _step_codec(name: str, function: Callable[..., object]) -> StepCodec:
+    with IMPORTING:  # A service without actors never pays for this import.
+        from coterie.durable.encoding.task_steps import TaskStepCodec
+
+    return TaskStepCodec(name, function)

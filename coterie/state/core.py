@@ -8,6 +8,7 @@ While nobody uses the shared state, it has no timers and writes nothing.
 
 from __future__ import annotations
 
+import contextlib
 import math
 from collections import deque
 from collections.abc import Callable, Container, Iterable
@@ -155,7 +156,9 @@ class StateCore:
         self._format = FormatGate(node, self.state, ports, self._propose_for_format, self._admit, limits or SetLimits())
         self._format_sessions = count(1)
         self._stores = store_node.StoreNode(self.state, of_values)
-        self._actors = actor_node.ActorReads(node, self.state, ports, self.progress, self._propose)
+        self.actors_ahead = 0.0  # The clock of actors is ahead by this many seconds. Only a test with a single node changes that.
+        of_actors = attrs.evolve(ports, wall=lambda: ports.wall() + self.actors_ahead)
+        self._actors = actor_node.ActorReads(node, self.state, of_actors, self.progress, self._propose)
         self._aside = StandingAside(node, ports, self._propose, self.progress)
         self._processes.gives_up = self._aside.gives_up
         self._bulk_reads: deque[tuple[StateRead, LightFuture]] = deque()  # the first one is being answered
@@ -333,6 +336,8 @@ class StateCore:
             request.commands = [_without_digest(*each) for each in request.commands]  # A signal must not wait for an upgrade.
         if self.state.format < NEWEST_FORMAT and self._must_wait(request):
             self._format.hold(message, reply, _format_needed(request), check_timeout(message.timeout, self._timeout))
+        elif self.state.format < FORMAT_15 and _has_rate(request):  # Unlike an actor's command, a `Work` doesn't begin its format.
+            raise NoQuorum("nothing was changed: a rate needs format 15, which the leader is about to begin; try again")
         else:
             self._proposals.add(request)
 
@@ -394,7 +399,7 @@ class StateCore:
         """
         state, index, version = self.state, self.progress.applied, self.state.ownership.version
         state.actors.clock.entry = entry
-        state.actors.clock.time = time
+        state.actors.clock.time = time + self.actors_ahead
         postponed = () if self._may_read else TABLE_OPS
         is_compared = state.format >= FORMAT_14
         epoch = state.epoch
@@ -636,16 +641,27 @@ def _request(message: StateCommand, reply: LightFuture) -> Request:
 
 
 def _without_digest(op: str, data: bytes) -> tuple[str, bytes]:
-    """Return a signal in the form of format 14."""
+    """Return a signal in the form of format 14, unless it has an id."""
     try:
         command = decode(op, data)
     except InvalidRequest, UnknownCommand:
         return op, data
     assert isinstance(command, SignalMessage)
-    return encode(command._replace(digest=b""))
+    return (op, data) if command.id else encode(command._replace(digest=b""))
+
+
+def _has_rate(request: Request) -> bool:
+    """Return whether a request registers a rate, which earlier formats ignore."""
+    for op, data in request.commands if "work" in request.ops else ():
+        with contextlib.suppress(InvalidRequest, UnknownCommand):
+            if op == "work" and isinstance(command := decode(op, data), Work) and command.interval:
+                return True
+    return False
 
 
 def _format_needed(request: Request) -> int:
+    if _has_rate(request):
+        return FORMAT_15
     return max([OLDEST_PEER, *(format_of(data) for op, data in request.commands if op in ACTOR_OPS)])
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import math
 import sys
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, Literal, Self, TypeVar, cast, overload
 
@@ -36,7 +36,7 @@ from coterie.durable.encoding.names import check_actor_name, check_key
 from coterie.durable.encoding.outputs import from_outside, mail_of
 from coterie.durable.encoding.replies import replies_of, reply_decoder
 from coterie.durable.encoding.signals import encode_signal, ticket_for
-from coterie.durable.following.positions import StatePosition
+from coterie.durable.following.positions import ShownPosition, StatePosition
 from coterie.durable.hints import (
     A_co,
     AddressForClass,
@@ -62,8 +62,9 @@ from coterie.sdk.shared.number_checks import UNNUMBERED, Numbers
 from coterie.state.codec import decode_result
 from coterie.state.commands import Refused, Stepped
 from coterie.state.durable.asks import Party
-from coterie.state.durable.key_queries import MAX_PAGE, decode_key, decode_key_page
+from coterie.state.durable.key_queries import decode_key
 from coterie.state.durable.messages import ID_MARGIN, ID_TIME, Mail, Output, label_in
+from coterie.state.durable.news import decode_news
 from coterie.state.durable.repairs import CancelMessage, CancelOutcome, SignalMessage, SignalOutcome
 from coterie.state.durable.replies import decode_actor, lost_to_damage, unknown_actor
 from coterie.state.durable.wait_queries import OF_MESSAGE, WaitQuery, decode_waits
@@ -185,10 +186,10 @@ class _Address(Generic[M_contra, R_co, S_co, A_co]):
     def _cancel_command(self, message_id: str | UUID | None) -> CancelMessage:
         return CancelMessage(self.name, self.key, self._ticket_to_cancel(message_id))
 
-    def _signal_command(self, name: str, value: object, message_id: str | UUID | None) -> SignalMessage:
+    def _signal_command(self, name: str, value: object, message_id: str | UUID | None, signal_id: str | UUID) -> SignalMessage:
         ticket = ticket_for("signal", self.name, self.key, self._message_id if message_id is None else message_id)
-        data, cls, digest = encode_signal(name, value)
-        return SignalMessage(self.name, self.key, name, data, cls, ticket, digest=digest)
+        signal = encode_signal(name, value, signal_id)
+        return SignalMessage(self.name, self.key, name, signal.data, signal.cls, ticket, digest=signal.digest, id=signal.id)
 
     def _searching(self, command: CancelMessage | SignalMessage, found: list[str], own: Numbers = UNNUMBERED) -> deferred.Steps:
         """Cancel or signal a message, and add the answer to a list."""
@@ -201,7 +202,7 @@ class _Address(Generic[M_contra, R_co, S_co, A_co]):
         while not found:
             applied = link.ask(request(command, self._timeout), block=False)
             yield _ended(applied)
-            if isinstance(applied.error, VersionMismatch) and isinstance(command, SignalMessage) and command.digest:
+            if isinstance(applied.error, VersionMismatch) and isinstance(command, SignalMessage) and command.digest and not command.id:
                 command = command._replace(digest=b"")  # A node of 0.11.0 compares only the encodings of values.
                 continue
             match decode_result(applied.get().result):
@@ -231,6 +232,18 @@ class _Address(Generic[M_contra, R_co, S_co, A_co]):
 
     def _position(self) -> StatePosition[Any]:
         return StatePosition(Party(self.name, self.key), partial(read_state, self._cls), self._timeout)
+
+    def _shown_position(self, returns: object) -> ShownPosition:
+        return ShownPosition(Party(self.name, self.key), returns, self._timeout)
+
+    def _reading_shown(self, position: ShownPosition, block: bool) -> deferred.Steps:
+        """Give a position its first item. See `_read` for `block`."""
+        if (check := position.numbers.pending(self._link, self._timeout)) is not None:
+            yield check
+        link = first_call.within(self._timeout, self._link)
+        yield (read := _read(link, position.next_read().request, block))
+        news = decode_news(read.get())
+        position.take(news, bool(news.refusal) and is_declared(link, self.name))
 
     def _reading(self, found: list[bytes | None], block: bool) -> deferred.Steps:
         """Add the stored state to a list. See `_read` for `block`."""
@@ -403,15 +416,17 @@ class ActorAddress(_Address[M_contra, R_co, S_co, A_co]):
         deferred.run(self._searching(self._cancel_command(message_id), found))
         return CancelOutcome(found[0])
 
-    def signal(self, name: str, value: object, *, message_id: str | UUID | None = None) -> SignalOutcome:
+    def signal(self, name: str, value: object, *, message_id: str | UUID | None = None, id: str | UUID = "") -> SignalOutcome:  # noqa: A002
         """Give a value to a message's `wait_for`, and return when a quorum has it.
 
-        The signal may come before that wait, and stays until the message ends. A repeat is safe, and another value answers "conflict",
-        unless it replaces one that doesn't fit. This call waits neither for the method nor for the mailbox, and needs no running instance.
+        The value joins the queue of its name, so it may come before that wait.
+        This call waits neither for the method nor for the mailbox, and needs no running instance.
 
         Args:
             value: Anything that a message could be, except None, with up to 64 KiB.
             message_id: The id with which the message was sent. The default is that of `using`.
+            id: Stands for one value of this name until the message ends. A repeat is safe, and another value answers "conflict",
+                unless it replaces one that doesn't fit. So give each further value its own id.
 
         Raises:
             InvalidRequest: The actor is unknown or can't wait, or the message has reached its limit of signals.
@@ -419,7 +434,7 @@ class ActorAddress(_Address[M_contra, R_co, S_co, A_co]):
             Indeterminate: The signal may be stored. Repeat the call.
         """
         found: list[str] = []
-        deferred.run(self._searching(self._signal_command(name, value, message_id), found, numbers.of_signal(self.name, value)))
+        deferred.run(self._searching(self._signal_command(name, value, message_id, id), found, numbers.of_signal(self.name, value)))
         return SignalOutcome(found[0])
 
     def waiting_for(self, *, message_id: str | UUID | None = None) -> list[CallWait]:
@@ -470,6 +485,33 @@ class ActorAddress(_Address[M_contra, R_co, S_co, A_co]):
         It may skip to the latest state, and never returns to an earlier one. The loop has the errors of `state`.
         """
         return Follower(self._link, self._position(), self._state_numbers())
+
+    @overload
+    def shown(self, returns: type[T]) -> T | None: ...
+    @overload
+    def shown(self, returns: object) -> Any: ...
+
+    def shown(self, returns: object) -> Any:
+        """Return the committed value of `self.node.show`, or None before the first one.
+
+        It follows the rules of `state`, and has its errors.
+
+        Args:
+            returns: The type of the value. `Any` gives plain JSON.
+        """
+        position = self._shown_position(returns)
+        deferred.run(self._reading_shown(position, block=True))
+        return position.pop()
+
+    @overload
+    def watch_shown(self, returns: type[T]) -> Follower[T | None]: ...
+    @overload
+    def watch_shown(self, returns: object) -> Follower[Any]: ...
+
+    def watch_shown(self, returns: object) -> Follower[Any]:
+        """Yield the result of `shown` now, and again after it has changed. See `watch`."""
+        position = self._shown_position(returns)
+        return Follower(self._link, position, position.numbers)
 
     def rows(self, rows: Rows[K, V]) -> RowReader[K, V]:
         """Return a reader for rows of this key, as in `rows(Account.entries)`."""
@@ -541,10 +583,10 @@ class AsyncActorAddress(_Address[M_contra, R_co, S_co, A_co]):
         await deferred.arun(self._searching(self._cancel_command(message_id), found))
         return CancelOutcome(found[0])
 
-    async def signal(self, name: str, value: object, *, message_id: str | UUID | None = None) -> SignalOutcome:
+    async def signal(self, name: str, value: object, *, message_id: str | UUID | None = None, id: str | UUID = "") -> SignalOutcome:  # noqa: A002
         """Give a value to a message's `wait_for`. See `ActorAddress.signal`."""
         found: list[str] = []
-        await deferred.arun(self._searching(self._signal_command(name, value, message_id), found, numbers.of_signal(self.name, value)))
+        await deferred.arun(self._searching(self._signal_command(name, value, message_id, id), found, numbers.of_signal(self.name, value)))
         return SignalOutcome(found[0])
 
     async def waiting_for(self, *, message_id: str | UUID | None = None) -> list[CallWait]:
@@ -573,42 +615,27 @@ class AsyncActorAddress(_Address[M_contra, R_co, S_co, A_co]):
         """Yield the state to an `async for`. See `ActorAddress.watch`."""
         return AsyncFollower(self._link, self._position(), self._state_numbers())
 
+    @overload
+    async def shown(self, returns: type[T]) -> T | None: ...
+    @overload
+    async def shown(self, returns: object) -> Any: ...
+
+    async def shown(self, returns: object) -> Any:
+        """Return the committed value of `self.node.show`. See `ActorAddress.shown`."""
+        position = self._shown_position(returns)
+        await deferred.arun(self._reading_shown(position, block=False))
+        return position.pop()
+
+    @overload
+    def watch_shown(self, returns: type[T]) -> AsyncFollower[T | None]: ...
+    @overload
+    def watch_shown(self, returns: object) -> AsyncFollower[Any]: ...
+
+    def watch_shown(self, returns: object) -> AsyncFollower[Any]:
+        """Yield the shown value to an `async for`. See `ActorAddress.watch_shown`."""
+        position = self._shown_position(returns)
+        return AsyncFollower(self._link, position, position.numbers)
+
     def rows(self, rows: Rows[K, V]) -> AsyncRowReader[K, V]:
         """Return a reader for rows of this key, as in `rows(Account.entries)`."""
         return AsyncRowReader(self._link, Party(self.name, self.key), self._cls, rows, self._timeout)
-
-
-class KeyPages:
-    """Reads the stored keys of a class, one page after the other."""
-
-    def __init__(self, link: Callable[[], Link], name: str | int | UUID, prefix: str, timeout: float) -> None:
-        given: object = prefix
-        if not isinstance(given, str):
-            raise InvalidRequest(f"the prefix is a {type(given).__name__}; give text")
-        self._link = link
-        self._name = check_actor_name(name)
-        self._prefix = check_key(prefix or None)
-        self._timeout = timeout
-
-    def _read(self, after: str) -> LightFuture[bytes]:
-        query = pack((self._name, self._prefix, after, MAX_PAGE, "stored", False))
-        return first_call.within(self._timeout, self._link).ask(StateRead("key_page", query, self._timeout), block=False)
-
-    def _keys_in(self, answer: bytes) -> tuple[list[str], str]:
-        page = decode_key_page(answer)
-        if page.refusal and not (page.refusal == unknown_actor(self._name) and is_declared(self._link(), self._name)):
-            raise InvalidRequest(page.refusal)
-        return [each.head.key for each in page.keys if each.head is not None], page.next
-
-    def __iter__(self) -> Iterator[str]:
-        after = None
-        while after != "":
-            keys, after = self._keys_in(self._read(after or "").get())
-            yield from keys
-
-    async def __aiter__(self) -> AsyncIterator[str]:
-        after = None
-        while after != "":
-            keys, after = self._keys_in(await self._read(after or ""))
-            for key in keys:
-                yield key

@@ -18,10 +18,12 @@ from coterie.durable.turns.asks import (
     StepStart,
     Wait,
 )
+from coterie.durable.turns.cancel_gate import CancelGate
 from coterie.durable.turns.commits import Batch
 from coterie.durable.turns.cursor import Cursor
 from coterie.durable.turns.idling import IdleTurn, Idling
 from coterie.durable.turns.path_recorder import Recorder
+from coterie.durable.turns.showing import Showing
 from coterie.durable.turns.surroundings import Surroundings
 from coterie.durable.turns.tracked_wait import Tracked, TrackedPhase
 from coterie.durable.turns.wait_limits import Allowance
@@ -69,6 +71,7 @@ class WaitTable:
         failure: The error with which the attempt fails, however its method ends. Nothing further begins then, and each wait raises
             `AttemptEnded` once the running steps have ended.
         has_withheld_step: Whether the turn is closing, and has kept a wait from beginning. The turn then abandons the call.
+        unstorable: The error of a step that has run, but whose result can't be stored.
     """
 
     _idling: Idling
@@ -80,6 +83,8 @@ class WaitTable:
         self._message = message
         self._cursor = cursor
         self._recorder = Recorder(turn.batch, self._now, message, began, bool(cursor.path.events) and not cursor.is_paced)
+        self._recorder.gate = CancelGate(cursor.path)
+        self._showing = Showing(turn.batch)
         self.blocks = blocks
 
         self._tracked: dict[Wait, Tracked] = {}  # All waits of the attempt, by their `start`.
@@ -103,6 +108,7 @@ class WaitTable:
         self.branches: Branches | None = None
         self.failure: BaseException | None = None
         self.has_withheld_step = False
+        self.unstorable: BaseException | None = None
 
     def _advance(self) -> None:
         """Do what the latest change has made possible."""
@@ -187,6 +193,8 @@ class WaitTable:
             request.step = start.step
         if isinstance(start, NodeWaitStart) and isinstance(request, NodeWaitStart):
             request.meaning = start.meaning
+            request.signal_id = start.signal_id
+            request.uses_queue = start.uses_queue
         request.mark_id = mark_id
         request.is_open = True
         request.join(self)
@@ -214,6 +222,7 @@ class WaitTable:
     def _bind(self) -> None:
         self._has_timeout |= self._recorder.has_unbound(TIMEOUTS)
         self._recorder.bind()
+        self._showing.store()
 
     def _store(self, tries: Tries | None = None, departure: Departure | None = None, left: dict[bytes, float] | None = None) -> None:
         now = self._now()

@@ -50,7 +50,7 @@ class RetriedWaits(LeavingWaits):
         super().__init__(turn, around, message, cursor, began, blocks)
         self._alarms = Alarms()  # The ends of pauses, and the timeouts that have begun again.
         self._deadlines = Alarms()  # The ends of `give_up_after`.
-        self._is_cancelled = cursor.path.is_cancelled
+        self._is_cancelled = cursor.path.is_cancelled or cursor.path.is_requested
         self._cancelling: Tracked | None = None  # The step whose coroutine is being interrupted for a cancel.
 
     # -- trying a wait --------------------------------------------------------------------------------------------------------------
@@ -63,6 +63,9 @@ class RetriedWaits(LeavingWaits):
         if self._now() < wait.postponed_until:
             self._await_next_try(wait)
             return
+        self._begin_try(wait)
+
+    def _begin_try(self, wait: Tracked) -> None:
         batch = self._turn.batch()
         if wait.start.is_ask and wait.error is not None:  # The cluster lets a failed callee run again only in a new round.
             batch.notes().retried.append((self._message.topic, self._message.seq))
@@ -232,8 +235,7 @@ class RetriedWaits(LeavingWaits):
     @property
     def _must_cancel(self) -> bool:
         # After a stored failure, the method may be undoing its work. The cluster answers "too_late" from the same commit on.
-        is_too_late = self._cursor.path.is_too_late or self._recorder.has_failure
-        return self._is_cancelled and not is_too_late and self._cancelling is None
+        return self._is_cancelled and not self._recorder.gate.is_closed and self._cancelling is None
 
     def _land_cancel(self) -> None:
         for wait in list(self._open.values()) if self._must_cancel else ():

@@ -4,7 +4,7 @@
 2. The method gets one outcome at a time. Once further work follows an outcome, each later attempt gets it in the same order.
 3. Nothing new begins until the method has asked for the whole stored path. If the method doesn't, the attempt fails with `PathChanged`.
 
-This file replays the path, and orders the outcomes. It builds on `overtaken`, `wait_tries`, `wait_leaving` and `wait_table`.
+This file replays the path, and orders the outcomes. It builds on `overtaken`, `task_tries`, `wait_tries`, `wait_leaving` and `wait_table`.
 """
 
 from __future__ import annotations
@@ -44,6 +44,7 @@ from coterie.durable.turns.asks import (
     Woken,
     beginning_of,
     has_effect,
+    is_task,
 )
 from coterie.durable.turns.cursor import Cursor
 from coterie.durable.turns.failed_gather import FailedGather
@@ -66,6 +67,7 @@ from coterie.state.durable.journal_values import (
 )
 from coterie.state.durable.messages import Identity, Output, size_of
 from coterie.state.durable.paths import LATE, ORPHANED, failure_id
+from coterie.state.durable.shown import Shown
 from coterie.state.durable.signals import value_key
 
 _METHOD_HAS_ENDED: Final = "the method that made this ask or step has ended"
@@ -80,7 +82,6 @@ class Waits(OvertakenWaits):
         blocks: False if the call is a coroutine.
 
     Attributes:
-        unstorable: The error of a step that has run, but whose result can't be stored.
         must_replay: Whether the attempt ends only so that the next one follows. Its `failure` then counts as none.
         replay_pause: The seconds before that next attempt.
         since: When the call last began to wait.
@@ -110,7 +111,6 @@ class Waits(OvertakenWaits):
         self._abort: Callable[[], object] | None = None
         self._has_departure = bool(cursor.path.departure.expected)  # Whether operators still see an earlier attempt's departure.
 
-        self.unstorable: BaseException | None = None
         self.must_replay = False
         self.replay_pause = 0.0
         self.since = self.released_at = math.inf
@@ -126,7 +126,7 @@ class Waits(OvertakenWaits):
     def needs_callee(self, wait: Beginning) -> bool:
         """Return whether it waits outside this process, and has no stored outcome."""
         phases = TrackedPhase.HELD, TrackedPhase.ASKING, TrackedPhase.WAITING
-        return isinstance(wait, Asked | NodeWaitStart) and self._tracked[wait].phase in phases
+        return (isinstance(wait, Asked | NodeWaitStart) or is_task(wait)) and self._tracked[wait].phase in phases
 
     def is_own_cancel(self, error: BaseException) -> bool:
         """Return whether an error is this message's own `CallCancelled`."""
@@ -211,6 +211,8 @@ class Waits(OvertakenWaits):
             self._replay(wait)
         elif start.mistake:
             self.fail(InvalidRequest(f"the call begins {describe_wait(start)} {start.mistake}"))
+        elif isinstance(start, NodeWaitStart) and start.uses_queue and not self._around.has_format_15():
+            self.fail(InvalidRequest(f"the call begins {describe_wait(start)}, which needs queues of signals; upgrade all nodes to 0.12.0"))
         wait.was_held_back = self._cursor.owes_old_waits
         self._advance()
 
@@ -284,6 +286,27 @@ class Waits(OvertakenWaits):
         self._advance()
         return is_retired or self._patches[name]
 
+    def allow_cancel(self) -> None:
+        """Accept a cancel despite the failures that the method has met."""
+        self._note_activity()
+        if self._around.has_format_15():  # A node of 0.11.0 would still answer "too_late".
+            self._recorder.gate.lift()
+        self._advance()
+
+    def show(self, shown: Shown) -> None:
+        """Take a value, except in a replay, or from the `finally` of an ended attempt."""
+        self._note_woken()
+        if self._cursor.is_done and not self._is_ending:
+            self._showing.take(shown, self._now())
+        self._advance()
+
+    def _store_shown(self) -> None:
+        """Store a value that no further beginning has taken along."""
+        if not self._recorder.has_events:
+            self._showing.store()
+        elif self._is_settled(next(iter(self._open.values()))):
+            self._bind()
+
     # -- deciding what happens next ---------------------------------------------------------------------------------------------
 
     def _note_activity(self) -> None:
@@ -309,7 +332,12 @@ class Waits(OvertakenWaits):
         if self._unwanted and not self._is_ending:
             self._cancel_unwanted()
         if self._cursor.is_done and not self._is_ending:
+            self._recorder.store_lifts()
             self._begin_held()
+            if self._showing.is_due and self._open:
+                self._store_shown()
+            if self._gather is not None:
+                self._stop_doomed()
             if self._is_cancelled:
                 self._land_cancel()
         if not self._is_ending:
@@ -327,6 +355,9 @@ class Waits(OvertakenWaits):
             if self._abort is not None:
                 self._abort()
                 self._abort = None
+
+    def _is_doomed(self, wait: Tracked) -> bool:
+        return self._gather is not None and wait.start.is_orphan
 
     def _judge_inputs(self) -> None:
         verdict = self._inputs.judge()
@@ -473,6 +504,7 @@ class Waits(OvertakenWaits):
 
     def _close(self, wait: Tracked) -> None:
         self._move(wait, TrackedPhase.ENDED)
+        self._recorder.gate.note_ended(wait)
         self._limited.pop(wait, None)
         if wait.error is not None and not self._in[TrackedPhase.PAUSED]:
             self.failing_since = math.inf
@@ -524,7 +556,7 @@ class Waits(OvertakenWaits):
     def _note_fit(self, wait: Tracked, event: SignalUsed | SignalJudged) -> None:
         if isinstance(event, SignalUsed):
             self._note_woken()
-            self._recorder.note_used(wait.id, wait.start.name)
+            self._recorder.note_used(wait.id, wait.start.name, self._cursor.is_done and not self._cursor.has_used(wait.id))
             return
         fit = SignalFit(self._message.topic, self._message.seq, wait.start.entry_id, value_key(event.outcome), event.is_unfit)
         if event.is_unfit:
@@ -639,7 +671,7 @@ class Waits(OvertakenWaits):
     def wake_at(self) -> float:
         if self._is_ending:  # Only a coroutine that hangs in a step is still interrupted.
             return self.give_up_at
-        due_at = min(self._deadlines.first, self._alarms.first, self._idling.check_at)
+        due_at = min(self._deadlines.first, self._alarms.first, self._idling.check_at, self._showing.due_at if self._open else math.inf)
         return min(due_at, self.depart_at, self._leave_at) if self._may_end_early else due_at
 
     def flush(self) -> None:
@@ -647,6 +679,7 @@ class Waits(OvertakenWaits):
         now = self._now()
         for wait in [*self._deadlines.take_due(now), *self._alarms.take_due(now)]:
             self._review(wait)
+        self._showing.check(now)
         self._advance()
         if now >= self._idling.check_at:
             self._idling.check()
@@ -667,12 +700,14 @@ class Waits(OvertakenWaits):
             wait.outcome = error
             resolve_wait(wait, error)
         self._due.clear()
+        self._forget_stopped()
 
     def end(self, error: BaseException) -> None:
         """Fail the open waits. The cluster keeps the asks for the next attempt."""
         self._note_woken()
         self._has_method_ended = True
         self._recorder.drop_results()
+        self._showing.store()
         for answer in self._last_answers:
             answer.request.is_open = False
         self._end_all(error)

@@ -5,6 +5,7 @@ HTTP and `ActorOperator` both send an `Operate`, so they share the checks and th
 
 from __future__ import annotations
 
+import base64
 import json
 import re
 import time
@@ -37,7 +38,7 @@ from coterie.proto.packing import pack
 from coterie.proto.untrusted import decode_base64, dump_json, shown
 from coterie.state.codec import decode_result
 from coterie.state.commands import Command, Refused, Stepped
-from coterie.state.durable import call_queries, history_queries, path_queries, row_queries, wait_queries
+from coterie.state.durable import call_queries, error_queries, history_queries, path_queries, row_queries, wait_queries
 from coterie.state.durable.commands import ChangeKey, DeleteActor, DismissLetters
 from coterie.state.durable.key_queries import decode_key, decode_key_details
 from coterie.state.durable.letter_queries import LetterList, decode_letters
@@ -73,6 +74,7 @@ MESSAGE_ID: Final = re.compile(r"[0-9]{1,20}-[0-9]{1,20}")  # This pattern match
 PATH_ID: Final = re.compile(r"[0-9a-f]{12}")  # This pattern matches a `Departed.id`.
 JOURNAL_ROW: Final = re.compile(r"([0-9a-f]{80})?")  # This pattern matches a `JournalRow`.
 WAIT_ROW: Final = re.compile(r"([0-9a-f]{2}){0,64}")  # This pattern matches an `OpenWait.row`.
+REPLAY_QUERIES: Final = (path_queries.PATCHES, "key_details", "adopted_journal", "answers", row_queries.QUERY)
 
 
 class Archive(NamedTuple):
@@ -176,12 +178,17 @@ def _state(node: Node, query: Document) -> Procedure[Document]:
 
 
 def _keys(node: Node, query: Document) -> Procedure[Document]:
-    read, whole, with_rows = actors_api.read_keys(query)
+    read, whole = actors_api.read_keys(query)
     as_lines = bool(optional(_fields(query, "asLines"), "asLines", switch))
-    page = actors_api.keys_document((yield node.read(read)), whole, with_rows, as_lines)
+    page = actors_api.keys_document((yield node.read(read)), whole, as_lines)
     if whole and not optional(_fields(query, "knowsRows"), "knowsRows", switch) and any("rowCount" in key for key in page["keys"]):
         remedy = "use `coterie actors export`, or pass knowsRows=true and read /actor-rows"
         raise InvalidRequest(f"some keys have rows, which this export would leave out; {remedy}")
+    # The export of 0.11.0 would drop these fields without a word.
+    shows = whole and any("shown" in key or "labels" in key for key in page["keys"])
+    if shows and not optional(_fields(query, "knowsShown"), "knowsShown", switch):
+        remedy = "use `coterie actors export` of 0.12.0 or later, or pass knowsShown=true"
+        raise InvalidRequest(f"some keys have shown values or labels, which this export would leave out; {remedy}")
     return page
 
 
@@ -229,6 +236,12 @@ def _calls(node: Node, document: Document) -> Procedure[Document]:
     if page.refusal:
         raise actors_api.refusal(page.refusal)
     return shown_calls.calls_document(page, time.time())
+
+
+def _errors(node: Node, document: Document) -> Procedure[Document]:
+    fields = _fields(document, "after")
+    answer = yield node.read(StateRead(error_queries.QUERY, pack((name_of(fields), text_of(fields, "after")))))
+    return actors_api.errors_document(error_queries.decode_groups(answer))
 
 
 def _waits(node: Node, document: Document) -> Procedure[Document]:
@@ -431,7 +444,8 @@ def _requeue(node: Node, document: Document) -> Procedure[Document]:
 
 def _dismiss(node: Node, document: Document) -> Procedure[Document]:
     """Take one step if the request has `after`, and otherwise all."""
-    fields = _fields(document, "key", "method", "after", "through")
+    fields = _fields(document, "key", "method", "after", "through", "onlyListed")
+    only_listed = optional(fields, "onlyListed", switch)
     command, total = yield from _selection(node, fields, "dismiss")
     command = command._replace(most=DISCARD_STEP)
     is_step = fields.get("after") is not None
@@ -443,7 +457,7 @@ def _dismiss(node: Node, document: Document) -> Procedure[Document]:
         step = Stepped({"dismissed": (yield from _all_steps(node, command))})
     count = step.counts.get("dismissed", 0)
     answer: Document = {"dismissed": count > 0}
-    if step.next is None and not command.key and not command.method:
+    if step.next is None and not (command.key or command.method or only_listed):
         answer["dismissed"] |= revision_of((yield node.send(request(DismissLetters(command.actor))))) > 0
     return answer | {"count": count, "total": total, "next": step.next, "through": command.through} if is_step else answer
 
@@ -493,7 +507,7 @@ def _cancel(node: Node, document: Document) -> Procedure[Document]:
 
 
 def _signal(node: Node, document: Document) -> Procedure[Document]:
-    fields = _fields(document, "key", "message", "messageId", "signal", "data")
+    fields = _fields(document, "key", "message", "messageId", "signal", "data", "id")
     name = check_name("signal", fields.get("signal"))
     try:
         data = compact_json(optional(fields, "data", decode_base64) or b"")
@@ -502,7 +516,8 @@ def _signal(node: Node, document: Document) -> Procedure[Document]:
         raise InvalidRequest(f"data is not JSON: {error}; give the JSON of the signal's value in base64") from None
     if len(data) > MAX_SIGNAL:
         raise PayloadTooLarge(f"the value has {len(data):,} bytes, and the limit is {MAX_SIGNAL:,}; send an id in place of the data")
-    return _reach_message(node, fields, SignalMessage(name_of(fields), key_of(fields), name, data, digest=digest))
+    signal_id = "" if fields.get("id") in (None, "") else check_name("id", fields["id"])
+    return _reach_message(node, fields, SignalMessage(name_of(fields), key_of(fields), name, data, digest=digest, id=signal_id))
 
 
 def _reach_message[Search: (CancelMessage, SignalMessage)](node: Node, fields: Document, command: Search) -> Procedure[Document]:
@@ -553,6 +568,19 @@ def _patches(node: Node, document: Document) -> Procedure[Document]:
     return shown_paths.patches_document((yield from _path_page(node, path_queries.PATCHES, query)))
 
 
+def _replay(node: Node, document: Document) -> Procedure[Document]:
+    """Pass on a read of `coterie actors verify`, which decodes it as a worker does."""
+    fields = _fields(document, "query", "data")
+    if (query := fields.get("query")) not in REPLAY_QUERIES:
+        raise InvalidRequest(f"query={shown(query)}: give one of {', '.join(REPLAY_QUERIES)}")
+    try:
+        data = decode_base64(str(fields.get("data")))
+    except ValueError:
+        raise InvalidRequest("data: give the query's arguments in base64") from None
+    answer: bytes = yield node.read(StateRead(query, data))
+    return {"data": base64.b64encode(answer).decode()}
+
+
 def _accept(node: Node, document: Document) -> Procedure[Document]:
     fields = _fields(document, "path", "key", "after")
     path = fields.get("path")
@@ -571,10 +599,12 @@ READS: Final[dict[str, Route]] = {
     "actor-history": _history,
     "actor-letters": _letters,
     "actor-calls": _calls,
+    "actor-errors": _errors,
     "actor-waits": _waits,
     "actor-methods": _methods,
     "actor-paths": _paths,
     "actor-patches": _patches,
+    "actor-replay": _replay,
 }
 TOTALS: Final = ("actor-methods",)  # These reads return no keys or values, so HTTP allows them to the role `read`.
 CHANGES: Final[dict[str, Route]] = {

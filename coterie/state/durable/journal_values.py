@@ -12,6 +12,7 @@ import msgspec
 from msgspec import Meta
 
 from coterie.state.durable.messages import Id, Message, Name, Number, Output, Plan, SignalData, Text, Ticket, Timeout
+from coterie.state.durable.shown import Shown
 
 MAX_ASKS: Final = 20_000  # One message can make at most this many asks and steps.
 UNDO_WAITS: Final = 100  # A strict message that has reached that limit may begin so many further waits, to undo its work.
@@ -29,7 +30,9 @@ SIGNALLED: Final = "signalled"
 DROPPED: Final = "dropped"  # The value did not fit its type, so a further wait has taken over.
 # From format 15 on, a signal's outcome has this header while its value doesn't fit. Only such an outcome can be replaced.
 UNFIT: Final = "\x1fm"
+SIGNAL_ID: Final = "\x1fq"  # From format 15 on, this header of an outcome has the id of its signal, unless that is "".
 ENDED_AT: Final = "\x1ft"  # This header of an outcome has the Unix time in milliseconds at which a sleep or a `wait_for` has ended.
+TRY: Final = "\x1fy"  # From format 15 on, the failure of a step's task has the `TaskTry.number` in this header.
 
 
 class Step(NamedTuple):
@@ -39,6 +42,23 @@ class Step(NamedTuple):
     topic: Text
     seq: Number
     name: Name
+
+
+class TaskTry(NamedTuple):
+    """One try of a step that runs as a task. A repeat is harmless."""
+
+    step: Step
+    number: Number  # The number of the step's failures that the call has counted.
+    command: bytes  # The encoded `Enqueue`. If it is empty, the try must stop.
+
+
+class TaskEnding(StrEnum):
+    """The stored `target` of a step's outcome if its task has no result."""
+
+    FAILED = "task failed"  # The error is unexpected.
+    RAISED = "task raised"  # The error is deliberate.
+    STOPPED = "task stopped"  # The call has asked for that.
+    UNSTORABLE = "task unstorable"  # The function has succeeded, but its result can't be stored.
 
 
 class Got(NamedTuple):
@@ -212,6 +232,9 @@ class StoredPath(msgspec.Struct, array_like=True):
     outcomes: dict[bytes, Output] = {}  # The small outcomes by the ids of their entries, which saves a read for each.
     changes: InputChanges = InputChanges()
     derived: int = 0  # The node has derived so many of the first events from a journal of the earlier rules.
+    failures: list[bytes] = []  # The ids of the entries that refuse a cancel, unless they are in `lifted`.
+    lifted: list[bytes] = []  # The latest `Notes.lifted`.
+    is_requested: bool = False  # Whether a cancel has been accepted, even if a failure has overtaken it.
 
 
 class Notes(msgspec.Struct, array_like=True):
@@ -249,6 +272,13 @@ class Notes(msgspec.Struct, array_like=True):
     fits: list[SignalFit] = []  # From format 15 on, this lists the findings about the values of signals.
     # From format 15 on, this lists the numbers of the messages that a deliberate error has ended. Their ids last like those of a success.
     rejected: list[Number] = []
+    signal_ids: dict[Id, Text] = {}  # From format 15 on, this has the `SignalMessage.id` of each signal in `waits` that has one.
+    # From format 15 on, this names all entries of a journal whose failures `allow_cancel` has lifted. It replaces the earlier list.
+    lifted: list[Got] = []
+    # From format 15 on, this lists the identities of messages that begin a wait which a process of 0.11.0 could not replay.
+    newer: list[tuple[Text, Number]] = []
+    shown: Shown | None = None  # From format 15 on, this replaces what the key or the named actor shows.
+    tasks: list[TaskTry] = []  # From format 15 on, this lists the tries of steps that run as tasks. `steps` doesn't have them.
 
 
 class Recorded(NamedTuple):

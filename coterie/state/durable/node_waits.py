@@ -21,6 +21,7 @@ from coterie.state.durable.journal_entries import Entry, journal_key
 from coterie.state.durable.journal_values import (
     DROPPED,
     ENDED_AT,
+    SIGNAL_ID,
     SIGNALLED,
     TIMED_WAITS,
     UNFIT,
@@ -57,8 +58,9 @@ class OpenWait(NamedTuple):
     since: int
     due: int  # The time at which a sleep ends, a timeout expires, or a search continues. It is 0 if the wait has no limit.
     target: Target | None = None
-    after: int = 0  # The search for the target continues after this position in its mailbox.
+    after: int = 0  # The search for the target continues after this position in its mailbox. A step has its `TaskTry.number` here.
     digest: bytes = b""  # The `SignalMessage.digest` of an actor's signal.
+    signal_id: str = ""  # Its `SignalMessage.id`.
 
     @property
     def row(self) -> bytes:
@@ -110,6 +112,9 @@ class NodeWaits(dict[str, Table[OpenWait]]):
         self._clock = table.clock
         self._journals = table.journals
         self._journals.on_stop = self._stop
+        # `task_steps` has the rules for the open waits of the kind STEP.
+        self.on_task_stop: Callable[[str, OpenWait], object] = self.close
+        self.on_task_due: Callable[[str, OpenWait], object] = self.open
 
     def add_actor(self, name: str) -> None:
         self[name] = self._tables.open(OPEN_WAITS, text_key(name))
@@ -137,13 +142,19 @@ class NodeWaits(dict[str, Table[OpenWait]]):
     # -- commits ----------------------------------------------------------------------------------------------------------------
 
     def take_paths(self, party: Party, notes: Sequence[PathNote]) -> None:
-        """Note which signals the method has used."""
+        """Take the signals that the method has used from their queues."""
         for note in notes if self._table.signals[party.actor] else ():
             for event in note.events:
-                if event.kind is EventKind.ENDED and event.label:
-                    self._table.signals.note_used(party.actor, journal_key(party.key, note.topic, note.seq), event.label)
+                if event.kind is not EventKind.ENDED or not event.label:
+                    continue
+                row = journal_key(party.key, note.topic, note.seq)
+                entry = self._journals[party.actor].entries.get(row + event.wait)
+                if self._clock.format < FORMAT_15:
+                    self._table.signals.note_used(party.actor, row, event.label)
+                elif entry is not None and (outcome := self._value_of(party, row, entry)) is not None:
+                    self._table.signals.take(party.actor, row, entry.label, outcome)
 
-    def begin(self, party: Party, wait: NodeWait, digest: bytes = b"") -> None:
+    def begin(self, party: Party, wait: NodeWait, digest: bytes = b"", signal_id: str = "") -> None:
         """Open a wait. One that has begun before keeps its due time, and its outcome."""
         if self._clock.format < FORMAT_14 or not wait.seq or (wait.kind not in TIMED_WAITS and wait.target is None):
             return
@@ -160,7 +171,7 @@ class NodeWaits(dict[str, Table[OpenWait]]):
         entry = Entry(wait.id, number_key(due), wait.kind.encode(), label=wait.name, since=since / 1000)
         opened = OpenWait(party.key, wait.topic, wait.seq, wait.id, wait.kind, wait.name, since, due, wait.target)
         if self._clock.format >= FORMAT_15:
-            opened = opened._replace(digest=digest)
+            opened = opened._replace(digest=digest, signal_id=signal_id)
         if self[party.actor].get(opened.row) is not None or not self._journals.begin_wait(party, wait.topic, wait.seq, entry):
             return
         # A value that was there before the first beginning counts whatever the clocks say, also behind a value that doesn't fit.
@@ -174,7 +185,7 @@ class NodeWaits(dict[str, Table[OpenWait]]):
         elif 0 < due <= now and not self._is_held(party.actor, opened):
             self._end(party.actor, opened, Output("reply", "", b""))
         else:
-            self._open(party.actor, opened)
+            self.open(party.actor, opened)
 
     def _drop_value(self, party: Party, row: bytes, wait: NodeWait) -> Entry | None:
         """Discard the value of the wait that this one continues. Returns that entry."""
@@ -229,22 +240,22 @@ class NodeWaits(dict[str, Table[OpenWait]]):
 
     # -- open waits -------------------------------------------------------------------------------------------------------------
 
-    def _open(self, actor: str, wait: OpenWait) -> None:
+    def open(self, actor: str, wait: OpenWait) -> None:
         self[actor].add(wait.row, wait)
         if wait.due:
             self._table.timers[actor].file(wait.filed)
             self._table.schedule.expect(wait.due)
 
-    def _close(self, actor: str, wait: OpenWait) -> None:
+    def close(self, actor: str, wait: OpenWait) -> None:
         self[actor].remove(wait.row)
         if wait.due:
             self._table.timers[actor].unfile(wait.filed)
 
     def _stop(self, party: Party, entry: Entry) -> None:
         """Close the wait of an entry if it is open, and give it no outcome."""
-        kind = kind_of_wait(entry)
-        if kind is not None and (wait := self[party.actor].get(_prefix(party.key, kind, entry.label) + entry.id)) is not None:
-            self._close(party.actor, wait)
+        kind = kind_of_wait(entry) or EventKind.STEP
+        if (rows := self[party.actor]) and (wait := rows.get(_prefix(party.key, kind, entry.label) + entry.id)) is not None:
+            (self.on_task_stop if kind is EventKind.STEP else self.close)(party.actor, wait)
 
     def _end(self, actor: str, wait: OpenWait, outcome: Output) -> None:
         """Give its outcome to a wait that is not open."""
@@ -260,6 +271,8 @@ class NodeWaits(dict[str, Table[OpenWait]]):
         self[actor].remove(due.wait)
         if wait.target is not None:
             self._search(actor, wait)
+        elif wait.kind is EventKind.STEP:
+            self.on_task_due(actor, wait)
         elif self._is_held(actor, wait):
             self._postpone(actor, wait)
         else:
@@ -275,14 +288,14 @@ class NodeWaits(dict[str, Table[OpenWait]]):
             entries = self._journals[actor].entries
             row = journal_key(wait.key, wait.topic, wait.seq) + wait.id
             entries.replace(row, msgspec.structs.replace(entries[row], digest=number_key(wait.due)))
-        self._open(actor, wait)
+        self.open(actor, wait)
 
     def take_signal(self, party: Party, identity: Identity, name: str) -> None:
         """End the open waits for a name. One that is overdue gets its timeout."""
         signal = self._table.signals.first(party.actor, journal_key(party.key, identity.topic, identity.seq), name)
         for wait in list(self._with_prefix(party.actor, _prefix(party.key, EventKind.WAIT_FOR, name))):
             if signal is not None and (wait.topic, wait.seq) == identity[:2]:
-                self._close(party.actor, wait)
+                self.close(party.actor, wait)
                 self._end(party.actor, wait, outcome_for(signal) if self._is_in_time(wait.due, signal.time) else Output("reply", "", b""))
 
     def _search(self, actor: str, wait: OpenWait) -> None:
@@ -293,17 +306,18 @@ class NodeWaits(dict[str, Table[OpenWait]]):
             result = self._reach(CancelMessage(to.actor, to.key, to.ticket, "", wait.after, SEARCH_STEP))
         else:
             signal = SignalMessage(to.actor, to.key, wait.name, to.data, to.cls, to.ticket, "", wait.after, SEARCH_STEP, wait.digest)
-            result = self._reach(signal)
+            result = self._reach(signal._replace(id=wait.signal_id))
         if isinstance(result, Refused):
             self._end(actor, wait, Output("error", REFUSED, result.text.encode()))
             return
         assert isinstance(result, Stepped)
         if isinstance(result.next, int):  # The next step is due a moment later, so that it belongs to another command.
-            self._open(actor, wait._replace(due=self._clock.milliseconds + 1, after=result.next))
+            self.open(actor, wait._replace(due=self._clock.milliseconds + 1, after=result.next))
         else:
             self._end(actor, wait, Output("reply", "", result.text.encode()))
 
 
 def outcome_for(signal: Signal) -> Output:
     headers = {_NUMBER: str(signal.number)} | ({CLASS_HEADER: signal.cls} if signal.cls else {})
+    headers |= {SIGNAL_ID: signal.id} if signal.id else {}
     return Output("reply", SIGNALLED, signal.data, headers | ({UNFIT: "1"} if signal.fate == "unfit" else {}))

@@ -57,7 +57,9 @@ from coterie.state.durable.receipts import Receipts, Settled
 from coterie.state.durable.replies import ActorRecord, id_is_used, late_repeat, unknown_actor, wrong_address
 from coterie.state.durable.row_budget import restricts
 from coterie.state.durable.schedule import Schedule
+from coterie.state.durable.shown_values import ShownValues
 from coterie.state.durable.signals import Signals
+from coterie.state.durable.task_steps import TaskSteps
 from coterie.state.durable.timers import TimerCounts, Timers
 from coterie.state.locks import LockRequest, LockTable
 from coterie.state.maps import MapTable
@@ -117,8 +119,10 @@ class ActorTable(dict[str, ActorRecord]):
         self.receipts = Receipts(tables, self.clock)
         self.journals = Journals(tables, self, self.asks, self.clock, self._error_of)
         self.journals.on_outcome = self._wake
-        self.signals = Signals(tables)
+        self.signals = Signals(tables, self.clock)
+        self.journals.on_free = self.signals.forget
         self.waits = NodeWaits(tables, self, reach)
+        self.task_steps = TaskSteps(self, self.waits)
         self.histories = Histories(tables, self.journals, self.asks, self.clock)
         self.open_letters = OpenLetters(tables, self, self.clock)
         self.function_letters = FunctionLetters(tables, self.open_letters, self.clock)
@@ -133,6 +137,7 @@ class ActorTable(dict[str, ActorRecord]):
         self.schedule = Schedule(self.timers, self.clock)
         self.unreviewed: set[str] = set()  # The names of the classes whose `Keys.needs_review` is true.
         self.followed = Followed()
+        self.shown: dict[str, ShownValues] = {}
         self.outputs = Outputs(self, changed, enqueue)
 
     @property
@@ -303,6 +308,7 @@ class ActorTable(dict[str, ActorRecord]):
         self.journals.add_actor(actor.name)
         self.signals.add_actor(actor.name)
         self.waits.add_actor(actor.name)
+        self.shown[actor.name] = ShownValues(self.tables, actor.name, self.followed)
         self.histories.add_actor(actor)
         self.open_letters.add_actor(actor.name)
 
@@ -543,7 +549,7 @@ class ActorTable(dict[str, ActorRecord]):
         for ask_id in effects.withdrawn:
             self.asks.withdraw(caller, ask_id)
         notes = effects.notes or Notes()
-        self.journals.begin_steps(caller, notes.steps, notes.inputs)
+        self.task_steps.take_notes(caller, notes, self.journals.begin_steps(caller, notes.steps, notes.inputs))
         self.waits.take_paths(caller, notes.paths)
         for ask in effects.asks:
             recorded = (
@@ -554,7 +560,7 @@ class ActorTable(dict[str, ActorRecord]):
                     output = self.histories.signed(caller, output, call_id(ask.topic, ask.seq), ask.id.hex())
                 self.outputs.emit(self[caller.actor], output, letters)
         for wait in notes.waits:  # These follow the asks, so that a signal finds the message of an ask in the same commit.
-            self.waits.begin(caller, wait, notes.meanings.get(wait.id, b""))
+            self.waits.begin(caller, wait, notes.meanings.get(wait.id, b""), notes.signal_ids.get(wait.id, ""))
         for fit in notes.fits:
             self.waits.take_fit(caller, fit)
 

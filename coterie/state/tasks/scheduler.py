@@ -46,9 +46,12 @@ class Scheduler:
         key = worker.node, worker.process
         queue.workers[key] = queue.workers.pop(key)  # in a tie, the next task goes to another process
         queue.turn = self._index
+        if queue.rate is not None:
+            queue.rate.use(self._index)
         started = max(self._time, task.due)
         timeout = task.timeout or worker.timeout
-        run = Assignment(*key, self._index, worker.ttl, timeout, started, False, worker.pool, reserved, retries=queue.retries)
+        retries = 0 if self._store.is_step(task) else queue.retries
+        run = Assignment(*key, self._index, worker.ttl, timeout, started, False, worker.pool, reserved, retries=retries)
         # Recording a start costs a commit, so a first attempt saves it. A repeat may kill its process before it can report anything,
         # and a task with a deadline must not be called once the leader has cancelled it.
         if task.attempt or task.expires:
@@ -174,7 +177,7 @@ class Scheduler:
 
         A reserved task begins without a further decision here. So nothing is reserved where a later command could change who is next.
         """
-        if queue.paused or queue.limit:
+        if queue.paused or queue.limit or queue.rate is not None:
             return
         busy = queue.busy
         waiting = queue.counts["waiting"]
