@@ -12,7 +12,7 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from hashlib import blake2b
 from itertools import chain, islice
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 from zlib import crc32
 
 import msgspec
@@ -56,15 +56,26 @@ class BrokenReference(StorageError):
     """A row is missing to which another row or a count refers: damage, or a bug."""
 
 
+class Deferred(Protocol):
+    """Changes that a rule keeps in a cheaper form until somebody needs their rows."""
+
+    def write(self) -> None: ...
+
+
 class Table[V]:
     """Values in the order of their keys.
 
     The caller knows whether a key is present, so a change reads no disk. Don't change a table while you iterate over it.
+
+    Attributes:
+        deferred: {group: {name: changes}}, without an empty group. A group has the keys that begin with one `text_key`. The table
+            writes a group's changes before any use of such a key. The tables in which the changes have rows share this dictionary.
     """
 
     def __init__(self, tables: Tables, kind: Kind[V], prefix: bytes, stored: int) -> None:
         self.kind = kind
         self.prefix = prefix
+        self.deferred: dict[bytes, dict[bytes, Any]] = {}  # Each value of a group is a `Deferred`.
         self._tables = tables
         self._encode = kind.encode
         self._decode = kind.decode
@@ -94,11 +105,17 @@ class Table[V]:
         return self._keys
 
     def __len__(self) -> int:
+        if self.deferred:
+            self.write_deferred()
         return self._count
+
+    def __bool__(self) -> bool:
+        """Return whether the table has rows, or deferred changes that may give it some."""
+        return bool(self._count or self.deferred)
 
     def count_readable(self) -> int:
         """Like `len`, but return 0 if only damaged dispensable rows are left."""
-        return 0 if self.is_dispensable and self.first() is None else self._count
+        return 0 if self.is_dispensable and self.first() is None else len(self)
 
     def __iter__(self) -> Iterator[V]:
         return (value for _, value in self.items())
@@ -107,6 +124,8 @@ class Table[V]:
 
     def add(self, key: bytes, value: V) -> None:
         """Add a key that is absent."""
+        if self.deferred and key[:DIGEST_BYTES] in self.deferred:
+            self._write_group(key[:DIGEST_BYTES])
         data = self._rows[key] = self._encode(value)
         if self._keys is not None:
             self._keys.add(key)
@@ -122,6 +141,8 @@ class Table[V]:
 
     def remove(self, key: bytes) -> None:
         """Remove a key that is present."""
+        if self.deferred and key[:DIGEST_BYTES] in self.deferred:
+            self._write_group(key[:DIGEST_BYTES])
         data = self._rows.pop(key, None)
         if data is not None and self._keys is not None:
             self._keys.remove(key)
@@ -148,6 +169,8 @@ class Table[V]:
 
     def replace(self, key: bytes, value: V) -> None:
         """Change the value of a key that is present."""
+        if self.deferred and key[:DIGEST_BYTES] in self.deferred:
+            self._write_group(key[:DIGEST_BYTES])
         if key in self._changed:
             data = self._encode(value)
             self._tables.weight += len(data) - len(self._rows[key])
@@ -159,9 +182,25 @@ class Table[V]:
             self.remove(key)
             self.add(key, value)
 
+    def write_deferred(self) -> None:
+        for group in list(self.deferred):
+            self._write_group(group)
+
+    def _write_group(self, group: bytes) -> None:
+        changes: dict[bytes, Deferred] = self.deferred.pop(group, {})
+        for each in changes.values():
+            each.write()
+
+    def note_removed(self, keys: Iterable[bytes]) -> None:
+        """Count deferred rows in the digest as if they had been written and removed."""
+        if (seed := self._seed) is not None:
+            self._tables.written += sum([crc32(key, seed) for key in keys]) << 32
+
     # -- reads ------------------------------------------------------------------------------------------------------------------
 
-    def get(self, key: bytes) -> V | None:
+    def get(self, key: bytes, writes_deferred: bool = True) -> V | None:
+        if self.deferred and writes_deferred and key[:DIGEST_BYTES] in self.deferred:
+            self._write_group(key[:DIGEST_BYTES])
         data = self._rows.get(key)
         if data is None and key >= self._complete and not self._is_outdated(key):
             data = self._storage.get(self.prefix + key)
@@ -175,6 +214,8 @@ class Table[V]:
 
     def first(self) -> V | None:
         """Return the value of the lowest key. Don't change it, since it is cached."""
+        if self.deferred:
+            self.write_deferred()
         if not self._count:
             return None
         try:
@@ -188,6 +229,8 @@ class Table[V]:
         return self._first[1]
 
     def _first_key(self) -> bytes:
+        if self.deferred:
+            self.write_deferred()
         keys = self._sort()
         key: bytes
         while not self._rows or (key := keys[0]) >= self._complete:
@@ -196,18 +239,32 @@ class Table[V]:
 
     def last_key(self) -> bytes:
         """Return the highest key, or b"" if the table is empty."""
+        if self.deferred:
+            self.write_deferred()
         if self._last is not None and (self._last == END or self._is_outdated(self._last)):
             self._last = next((key for key, _ in self._stored(b"", self._last, reverse=True)), None)
         return max(self._last or b"", self._sort()[-1] if self._rows else b"")
 
     def items(self, low: bytes = b"", high: bytes = END, reverse: bool = False) -> Iterator[tuple[bytes, V]]:
         """Yield the keys with `low <= key < high`, and their values."""
-        in_memory = ((key, self._rows[key]) for key in self._sort().irange(low, high, (True, False), reverse))
+        if self.deferred:
+            self._write_range(low, high)
+        keys = self._sort().irange(low, high, (True, False), reverse)
+        # A read of another group may write that group's rows during the iteration, which would disturb `keys`.
+        in_memory = ((key, self._rows[key]) for key in (list(keys) if self.deferred else keys))
         for key, data in heapq.merge(in_memory, self._stored(low, high, reverse), reverse=reverse):
             yield key, self._decode(data)
 
+    def _write_range(self, low: bytes, high: bytes) -> None:
+        if low[:DIGEST_BYTES] == high[:DIGEST_BYTES]:
+            self._write_group(low[:DIGEST_BYTES])
+        else:
+            self.write_deferred()
+
     def values_in(self, low: bytes, high: bytes, count: int) -> list[V]:
         """Return the values of a short range that is known to have `count` rows."""
+        if self.deferred:
+            self._write_range(low, high)
         if low >= self._complete:
             # If the storage has that many valid rows, the overlay has none. Asking for one more shows a count that is too low.
             rows = self._storage.range(self.prefix + low, self.prefix + high, count + 1)
@@ -217,6 +274,7 @@ class Table[V]:
 
     def items_for_snapshot(self) -> Iterator[tuple[bytes, V]]:
         """Like `items`. Without a storage, it reads a copy, in any thread."""
+        self.write_deferred()
         if self._tables.storage is not None:
             return self.items()
         rows = self._rows.copy()
@@ -224,6 +282,7 @@ class Table[V]:
 
     def values_for_snapshot(self) -> Callable[[bytes], V]:
         """Return a function that gives the value of a key, on the same terms."""
+        self.write_deferred()
         if self._tables.storage is not None:
             return self.__getitem__
         rows = self._rows.copy()
@@ -328,9 +387,14 @@ class Tables:
 
     def with_rows(self, *scopes: Scope) -> list[Table[Any]]:
         """Return the tables of these scopes that have rows, sorted by their prefixes."""
+        self._write_deferred()
         prefixes = sorted({*self._counts, *self._open})  # a table stays open until its changes are committed
         tables = (self.at(prefix) for prefix in prefixes if (kind := kind_at(prefix)) is not None and kind.scope in scopes)
         return [table for table in tables if table]
+
+    def _write_deferred(self) -> None:
+        for table in [table for table in self._open.values() if table.deferred]:
+            table.write_deferred()
 
     def attach(self, storage: Storage, counts: Iterable[tuple[bytes, int]]) -> None:
         """Continue from a commit. All tables must still be empty."""
@@ -346,6 +410,7 @@ class Tables:
         Call `end_commit` or `abort_commit` next. The tables stay usable meanwhile.
         """
         assert self._commit is None
+        self._write_deferred()
         counts = self._counts | {prefix: len(table) for prefix, table in self.changed.items()}
         commit = self._commit = _Commit(self.changed, {prefix: count for prefix, count in counts.items() if count}, self.weight)
         self.changed = {}

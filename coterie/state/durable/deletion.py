@@ -49,6 +49,7 @@ def delete(table: ActorTable, command: DeleteActor, index: int) -> Result:
         for caller in [caller for caller in table.asks.open if caller.actor == name]:
             table.asks.forget(caller, lambda origin: True)
     del table.asks.answers[name], table.asks.kept[name], table.asks.waiters[name], table.journals[name], table.open_letters[name]
+    del table.journals.changed[name]
     table.keyed.pop(name, None)
     table.stirred.pop(name, None)  # This command may have begun a format, which stirs every class with keys.
     del table.calls[name], table.histories[name], table.signals[name], table.waits[name], table.shown[name]

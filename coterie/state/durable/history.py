@@ -188,7 +188,7 @@ class Histories(dict[str, HistoryRows]):
         rows = self[party.actor]
         row = journal_key(party.key, step.topic, step.seq)
         draft = before = rows.drafts.get(row) or Draft(step.topic, step.seq)
-        if has_begun or self._journals[party.actor].entries.get(row + step.id) is not None:
+        if has_begun or self._journals.changed[party.actor].has_entry(row, step.id):
             draft = _with_restarts(draft, step.id, 1)
         if draft.doubts_next_step:
             finding = f"the step {step.name!a:.200} may have begun just before an attempt was lost"

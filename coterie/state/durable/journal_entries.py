@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import math
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 import msgspec
 
 from coterie.state.durable.asks import Party
+from coterie.state.durable.journal_values import MarkKind, Recorded, mark_of
 from coterie.state.durable.messages import Identity
 from coterie.state.table_kinds import REBUILT, Kind, Scope
 from coterie.state.tables import Table, number_key, pack, text_key
@@ -89,5 +92,25 @@ class JournalRows(NamedTuple):
     letters: Table[bytes]
 
 
+@lru_cache(1024)  # One step needs its row several times.
 def journal_key(key: str, topic: str, seq: int) -> bytes:
     return text_key(key) + text_key(topic) + number_key(seq)
+
+
+def is_failure(entry: Entry) -> bool:
+    return entry.is_final or (entry.size > 0 and mark_of(entry) is not None)
+
+
+def as_read(journal: Journal, entry: Entry) -> Recorded:
+    """Return an entry as the next attempt reads it."""
+    callee = entry.callee or Party("", "")
+    kind = text_key(*callee, entry.label) if callee.actor else b""
+    digest = b"" if mark_of(entry) is MarkKind.PATH else entry.digest  # `JournalPage.path` has the content of such an entry.
+    recorded = Recorded(entry.id, digest, entry.meaning, kind, callee.actor, entry.label, is_final=entry.is_final)
+    if entry.failure is not None and journal.may_retry(entry):
+        return recorded._replace(had_no_effect=entry.failure.identity is None or not entry.failure.identity.is_kept)
+    order = entry.got or (journal.count + entry.arrived if entry.arrived else 0)
+    had_no_effect = not entry.size and entry.callee is None
+    return recorded._replace(
+        size=entry.size, order=order, took=entry.took if entry.got or had_no_effect else math.inf, had_no_effect=had_no_effect
+    )

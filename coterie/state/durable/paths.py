@@ -31,6 +31,7 @@ from coterie.state.tables import Table, pack, text_key
 
 # The first events of a message have this id. A journal without that entry was written by the earlier rules, and needs `adoption`.
 FIRST_ID: Final = text_key("path")
+MEANING: Final = MarkKind.PATH.encode()  # Each entry of a path has this `meaning`.
 ADOPTED: Final = "adopted"  # The first entry has this label if `adoption` has derived its events.
 UNANSWERED: Final = "unanswered"  # The end of an adopted ask has this label if the method has gone on without the answer.
 PACED: Final = "paced"  # The end of an adopted step has this label, since a replay may let that step last as long as it did.
@@ -93,37 +94,40 @@ def describe_event(event: PathEvent) -> str:
 
 def store_note(entries: Table[Entry], row: bytes, note: PathNote, count: int, now: float) -> None:
     """Add a note to the journal with this row. `count` is the journal's next number."""
+    for entry in entries_for(note, entries.get(row + FIRST_ID) is not None, count, now):
+        (entries.add if entries.get(row + entry.id) is None else entries.replace)(row + entry.id, entry)
 
-    def put(entry_id: bytes, label: str, value: object) -> None:
-        entry = Entry(entry_id, pack(value), MarkKind.PATH.encode(), label=label, begun=count, since=now)
-        (entries.add if entries.get(row + entry_id) is None else entries.replace)(row + entry_id, entry)
 
+def entries_for(note: PathNote, has_path: bool, count: int, now: float) -> list[Entry]:
+    """Return the entries that a note adds or replaces. See `store_note`."""
+    parts: list[tuple[bytes, str, object]] = []
     if note.events:
-        put(FIRST_ID if entries.get(row + FIRST_ID) is None else text_key("path", str(count)), _EVENTS, note.events)
+        parts.append((text_key("path", str(count)) if has_path else FIRST_ID, _EVENTS, note.events))
     if note.tries is not None:
-        put(text_key(note.tries.wait.hex(), _TRIES), _TRIES, note.tries)
+        parts.append((text_key(note.tries.wait.hex(), _TRIES), _TRIES, note.tries))
     if note.departure is not None:
-        put(DEPARTURE_ID, _DEPARTURE, note.departure)
+        parts.append((DEPARTURE_ID, _DEPARTURE, note.departure))
     if note.left is not None:
-        put(text_key(_LEFT), _LEFT, note.left)
+        parts.append((text_key(_LEFT), _LEFT, note.left))
     if note.changes is not None:
-        put(text_key(_CHANGES), _CHANGES, note.changes)
+        parts.append((text_key(_CHANGES), _CHANGES, note.changes))
+    return [Entry(entry_id, pack(value), MEANING, label=label, begun=count, since=now) for entry_id, label, value in parts]
 
 
 def store_adopted(entries: Table[Entry], row: bytes, events: list[PathEvent], count: int, now: float) -> None:
     """Begin the path of the journal with this row with derived events."""
-    entries.add(row + FIRST_ID, Entry(FIRST_ID, pack(events), MarkKind.PATH.encode(), label=ADOPTED, begun=count, since=now))
+    entries.add(row + FIRST_ID, Entry(FIRST_ID, pack(events), MEANING, label=ADOPTED, begun=count, since=now))
 
 
 def store_lifted(entries: Table[Entry], row: bytes, ids: list[bytes], count: int, now: float) -> None:
     """Replace the list of the failures that no longer refuse a cancel."""
-    entry = Entry(text_key(_LIFTED), pack(ids), MarkKind.PATH.encode(), label=_LIFTED, begun=count, since=now)
+    entry = Entry(text_key(_LIFTED), pack(ids), MEANING, label=_LIFTED, begun=count, since=now)
     (entries.add if entries.get(row + entry.id) is None else entries.replace)(row + entry.id, entry)
 
 
 def mark_as_newer(entries: Table[Entry], row: bytes, count: int, now: float) -> None:
     if entries.get(row + NEWER_ID) is None:  # Its content is an empty list of events.
-        entries.add(row + NEWER_ID, Entry(NEWER_ID, pack([]), MarkKind.PATH.encode(), label=_NEWER, begun=count, since=now))
+        entries.add(row + NEWER_ID, Entry(NEWER_ID, pack([]), MEANING, label=_NEWER, begun=count, since=now))
 
 
 def read_lifted(entries: Table[Entry], row: bytes) -> set[bytes]:

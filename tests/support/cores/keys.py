@@ -116,13 +116,20 @@ class Replica(Carts):
         result = decode_result(state.apply(state.index + 1, *encode_in_earliest_format(command)))
         if self._rows == "snapshot":
             self.state = SharedState.restored(state.snapshot())
-        elif self._rows == "restart" or (self._rows == "mixed" and state.index % 3 == 0):
-            chunks, changes = state.begin_commit()
-            self._storage.change(changes)
-            state.end_commit(self._storage)
-            if self._rows == "restart":
-                self.state = SharedState.restored(chunks, self._storage)
+        elif self._rows == "restart":
+            self.restart()
+        elif self._rows == "mixed" and state.index % 3 == 0:
+            self._commit()
         return result
+
+    def _commit(self):
+        chunks, changes = self.state.begin_commit()
+        self._storage.change(changes)
+        self.state.end_commit(self._storage)
+        return chunks
+
+    def restart(self):
+        self.state = SharedState.restored(self._commit(), self._storage)
 
     def fire(self, after, **options):
         self.now += after
