@@ -287,7 +287,8 @@ class StateActor(Actor[StateMessage]):
             self._processor.worked(before, Usage.at(clock.now()))
         if (commit_at := self._commit_at) < self._report_at:
             self._report_at = commit_at
-        if self._room_at == math.inf and self.core.state.tables.changed and self.core.state.format >= FORMAT_8:
+        tables = self.core.state.tables
+        if self._room_at == math.inf and (tables.changed or tables.weight) and self.core.state.format >= FORMAT_8:
             self._room_at = clock.now() + ROOM_PAUSE
         if self._awaited:
             self._answer_awaited()

@@ -306,7 +306,8 @@ class Keys:
     def _commit(self, worker: Worker, grant: Grant, commit: KeyCommit, command: KeyCommits) -> None:
         rows = self.rows
         head = rows.head(commit.key)
-        handled = self._pop(head, commit, command.letters)
+        before = pack(head)
+        handled = self._pop(head, commit, command.letters) if commit.handled else []
         head.failures = commit.failures
         head.attempt = commit.attempt
         if commit.error:
@@ -326,16 +327,18 @@ class Keys:
         waiting = commit.notes.waiting if commit.notes is not None and self._clock.format >= FORMAT_14 else None
         if waiting is not None and commit.ending != "retry":  # The call has got as far as a wait, so its earlier troubles are over.
             self._forget_troubles(head)
-        begins_wait = commit.notes is not None and any(each.kind in TIMED_WAITS for each in commit.notes.waits)
-        if head.waiting and self._clock.format >= FORMAT_14 and (begins_wait or (waiting is not None and commit.ending != "retry")):
+        begins_wait = commit.notes is not None and commit.notes.waits and any(each.kind in TIMED_WAITS for each in commit.notes.waits)
+        has_mail = head.waiting > 0
+        if has_mail and self._clock.format >= FORMAT_14 and (begins_wait or (waiting is not None and commit.ending != "retry")):
             head.waited_until = self._clock.time
         # An empty mailbox ends the grant too, because the key's head may then be removed, and a grant must not outlast it.
-        if commit.ending or not head.waiting:
+        if commit.ending or not has_mail:
             self._end(worker, head, commit, is_away=waiting is not None)
         else:
             if commit.error and self._retries_wait(head, commit):
                 rows.set_error(head, commit.error)
-            rows.save(head)
+            if pack(head) != before:  # A commit that has only steps leaves the head as it is.
+                rows.save(head)
         caller = Party(self.record.name, commit.key)
         # The effects are sent only after the head is saved, because a key may send a message to itself.
         self._post.outputs.send_effects(caller, commit, handled, command.letters, worker.keeps_outcomes)

@@ -549,7 +549,9 @@ class ActorTable(dict[str, ActorRecord]):
         for ask_id in effects.withdrawn:
             self.asks.withdraw(caller, ask_id)
         notes = effects.notes or Notes()
-        self.task_steps.take_notes(caller, notes, self.journals.begin_steps(caller, notes.steps, notes.inputs))
+        repeated = self.journals.begin_steps(caller, notes.steps, notes.inputs)
+        if repeated or notes.tasks:
+            self.task_steps.take_notes(caller, notes, repeated)
         self.waits.take_paths(caller, notes.paths)
         for ask in effects.asks:
             recorded = (
