@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections import OrderedDict
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import Final
 
@@ -168,6 +168,17 @@ class KeyRunner(Tenure):
             except RuntimeError as error:
                 self._give_up(error)
                 self._done(turn)
+
+    def change_call(self, turn: Turn, method: Callable[..., object], *args: object) -> None:
+        assert isinstance(turn, KeyTurn)
+        with self.mutex:
+            self._apply(method, *args)
+            due_at = self._worker.due_at(turn)
+            # A stop waits for the calls that it has cut off, so it follows each of their changes.
+            if self._needs_flush or self._is_cut_off or (due_at < math.inf and due_at <= clock.now()):
+                self._flush()
+            elif due_at < self._wake_at:
+                self._wake_by(due_at)
 
     async def _arun(self, activation: Activation, turn: KeyTurn) -> None:
         try:

@@ -14,7 +14,7 @@ import msgspec
 
 from coterie.actors.errors import DiskFull, describe
 from coterie.actors.runtime import LightFuture
-from coterie.durable.turns.asks import RETRY_PAUSE, Asked, Beginning, NodeWaitStart, StepStart
+from coterie.durable.turns.asks import RETRY_PAUSE, Asked, Beginning, NodeWaitStart
 from coterie.durable.turns.changed_timers import Revision
 from coterie.sdk.holder import HolderPorts
 from coterie.state.codec import decode_result
@@ -81,17 +81,26 @@ class Batch(msgspec.Struct, eq=False):
         # Only waits that are still open are sent. A call may time out on an ask and end while that ask is still in this batch. The end of
         # the message frees its journal, so the cluster could not tell that an earlier attempt has sent the ask, and would send it again.
         self.begun = [wait for wait in self.begun if wait.is_open and not wait.mark_id]
-        asks = [wait for wait in self.begun if isinstance(wait, Asked)]
-        steps = [wait for wait in self.begun if isinstance(wait, StepStart) and not isinstance(wait, NodeWaitStart)]
-        self.notes().steps = [wait.step for wait in steps if wait.task is None]
-        self.notes().tasks = [TaskTry(wait.step, wait.number, wait.task) for wait in steps if wait.task is not None]
-        self.notes().waits = [wait.stored_form for wait in self.begun if isinstance(wait, NodeWaitStart)]
-        self.notes().meanings = {asked.id: asked.meaning for asked in asks}
-        self.notes().meanings |= {wait.step.id: wait.meaning for wait in self.begun if isinstance(wait, NodeWaitStart) and wait.meaning}
-        queued = [wait for wait in self.begun if isinstance(wait, NodeWaitStart) and wait.uses_queue]
-        self.notes().signal_ids = {wait.step.id: wait.signal_id for wait in queued if wait.signal_id}
-        self.notes().newer += sorted({(wait.step.topic, wait.step.seq) for wait in queued})
-        return tuple(asked.ask for asked in asks)
+        notes = self.notes()
+        asks = []
+        node_waits = []
+        for wait in self.begun:
+            if isinstance(wait, Asked):
+                asks.append(wait.ask)
+                notes.meanings[wait.id] = wait.meaning
+            elif isinstance(wait, NodeWaitStart):
+                node_waits.append(wait)
+            elif wait.task is None:
+                notes.steps.append(wait.step)
+            else:
+                notes.tasks.append(TaskTry(wait.step, wait.number, wait.task))
+        if node_waits:
+            notes.waits = [wait.stored_form for wait in node_waits]
+            notes.meanings |= {wait.step.id: wait.meaning for wait in node_waits if wait.meaning}
+            queued = [wait for wait in node_waits if wait.uses_queue]
+            notes.signal_ids = {wait.step.id: wait.signal_id for wait in queued if wait.signal_id}
+            notes.newer += sorted({(wait.step.topic, wait.step.seq) for wait in queued})
+        return tuple(asks)
 
 
 class Committer:

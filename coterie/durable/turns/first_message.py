@@ -465,7 +465,7 @@ class FirstMessage(Batching):
 
     def _report_stop(self, message: Message) -> None:
         """Report a dropped call. If a step was cut off, the attempt counts as lost."""
-        runs_step = self._waits is not None and self._waits.runs_step
+        runs_step = self._waits is not None and bool(self._waits.running)
         if not (self.lost or runs_step or self._reports.has_cut_step):
             self._reports.event = "waiting" if self.has_left else "stopped"
             self._end_run(message)

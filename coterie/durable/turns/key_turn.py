@@ -276,7 +276,7 @@ class KeyTurn(Turn):
         self.version = -1
         self.close()
         # A running step would run twice if it were cut off, so `flush` abandons the call after that step.
-        if (waits := self.message_waits) is not None and waits.runs_step:
+        if (waits := self.message_waits) is not None and waits.running:
             waits.withhold_steps()
         else:
             self._abandon()

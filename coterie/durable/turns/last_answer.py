@@ -28,7 +28,7 @@ class LastAnswer:
         self.arrived: LightFuture[None] = LightFuture()
         self.request = Asked(start.ask, start.meaning)
         self.request.is_open = True
-        self.request.join(self)
+        self.request.owner = self
 
     def answered(self, wait: Wait, outcome: Output) -> None:
         self.request.is_open = False

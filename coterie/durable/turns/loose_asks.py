@@ -33,7 +33,7 @@ class LooseAsks:
     # Only steps and retries need these parts of `Waits`.
     failure: Final = None
     has_withheld_step: Final = False
-    runs_step: Final = False
+    running: Final = ()
     running_steps: Final = ()
     wake_at: Final = math.inf
 
@@ -69,7 +69,7 @@ class LooseAsks:
         self._open_bytes += wait.size
         wait.ask = wait.ask._replace(id=text_key(*self._call, str(self._count)))
         wait.is_open = True
-        wait.join(self)
+        wait.owner = self
         self.open[wait] = None
         batch = self._turn.batch()
         batch.begun.append(wait)

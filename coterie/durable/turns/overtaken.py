@@ -44,10 +44,11 @@ class OvertakenWaits(TaskWaits):
     def _admit_held(self) -> list[Tracked]:
         """Return the held waits that may begin."""
         held = self._in[TrackedPhase.HELD]
-        self._cut_off = [each for each in self._cut_off if each in self._running]
-        return (
-            [] if self._cut_off or self._await_stopped() else [each for each in held if not (each in self._unwanted and _needs_retry(each))]
-        )
+        if self._cut_off:
+            self._cut_off = [each for each in self._cut_off if each in self._running]
+        if self._cut_off or (self._stopped and self._await_stopped()):
+            return []
+        return [each for each in held if not (each in self._unwanted and _needs_retry(each))]
 
 
 def _needs_retry(wait: Tracked) -> bool:

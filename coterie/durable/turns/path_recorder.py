@@ -88,7 +88,7 @@ class Recorder:
 
     def has_unbound(self, kinds: Container[MarkKind]) -> bool:
         """Return whether a failure of these kinds waits for further work."""
-        return any(each.kind in kinds and each.outcome is not None for each in self._marks)
+        return bool(self._marks) and any(each.kind in kinds and each.outcome is not None for each in self._marks)
 
     def bind(self) -> None:
         """Store the events so far, since the work that begins now may rely on them."""
@@ -103,7 +103,8 @@ class Recorder:
             batch.notes().got.append(Got(self._topic, self._seq, self._refusals, True))
             self.gate.add_failures(*self._refusals)
             self._refusals = []
-        self.store_lifts()
+        if self.gate.has_changed:
+            self.store_lifts()
 
     def store_lifts(self) -> None:
         """Store what `allow_cancel` has lifted, unless it must commit with some events."""
@@ -118,8 +119,12 @@ class Recorder:
         if mark.outcome is not None:
             self.gate.add_failures(mark.id, *([] if mark.ask is None else [mark.wait]))
 
-    def store_result(self, step: Step, result: Output, then: Callable[[], object]) -> None:
-        """Store a result. `then` runs once no later event can commit before it."""
+    def store_result(self, step: Step, result: Output) -> bool:
+        """Store a result. Returns False if it needs `queue_result` instead."""
+        return not self._results and self._add_result(step, result)
+
+    def queue_result(self, step: Step, result: Output, then: Callable[[], object]) -> None:
+        """Store a result later. `then` runs once no later event can commit before it."""
         self._results.append((step, result, then))
         if len(self._results) == 1:
             self._fill_batch()
@@ -129,14 +134,21 @@ class Recorder:
 
     def _fill_batch(self) -> None:
         while self._results:
-            batch = self._batch()
-            if batch is self._filled and batch.size >= BATCH_BYTES:
-                batch.waiters.append(lambda is_stored: self._fill_batch() if is_stored else None)
+            step, result, then = self._results[0]
+            if not self._add_result(step, result):
+                self._batch().waiters.append(lambda is_stored: self._fill_batch() if is_stored else None)
                 return
-            self._filled = batch
-            step, result, then = self._results.popleft()
-            batch.notes().results.append((step, result))
-            batch.size += size_of(result)
-            batch.can_wait = not (batch.begun or batch.waiters)
-            batch.patience = RESULT_PATIENCE
+            self._results.popleft()
             then()
+
+    def _add_result(self, step: Step, result: Output) -> bool:
+        """Add a result to the batch, and return True, if that has room."""
+        batch = self._batch()
+        if batch is self._filled and batch.size >= BATCH_BYTES:
+            return False
+        self._filled = batch
+        batch.notes().results.append((step, result))
+        batch.size += size_of(result)
+        batch.can_wait = not (batch.begun or batch.waiters)
+        batch.patience = RESULT_PATIENCE
+        return True

@@ -12,7 +12,7 @@ from coterie.actors.deliberate import is_deliberate
 from coterie.actors.errors import InvalidRequest, TaskFailed
 from coterie.durable.encoding.failures import unstorable
 from coterie.durable.encoding.step_errors import decode_step_error
-from coterie.durable.turns.asks import StepStart, Wait, is_task
+from coterie.durable.turns.asks import RUN, StepStart, Wait, is_task
 from coterie.durable.turns.cursor import Cursor
 from coterie.durable.turns.surroundings import Surroundings
 from coterie.durable.turns.tracked_wait import Tracked, TrackedPhase
@@ -42,7 +42,7 @@ class TaskWaits(RetriedWaits):
         request = self._new_request(wait, wait.phase if wait.phase is TrackedPhase.ENDED else TrackedPhase.WAITING)
         assert isinstance(request, StepStart)
         self._at_rest.discard(wait)
-        request.task = b"" if stops else wait.start.task
+        request.run_as_task(b"" if stops else wait.start.task)
         request.number = wait.failures
         batch = self._turn.batch()
         batch.begun.append(request)
@@ -87,7 +87,7 @@ class TaskWaits(RetriedWaits):
             self._move(self._stopped.popitem()[0], TrackedPhase.ENDED)
 
     def answered(self, request: Wait, outcome: Output) -> None:
-        wait = self._requests.get(request)
+        wait = None if outcome is RUN else self._requests.get(request)
         # A deploy may have turned the task into a plain function, which then finds the failure of that task.
         is_failure = outcome.kind == "error" and TRY in (outcome.headers or ())
         if wait is None or request.mark_id or not (is_task(wait.start) or (is_failure and isinstance(wait.start, StepStart))):

@@ -115,18 +115,18 @@ class Alarms:
     """The times at which some waits need a review. A wait that has ended needs none."""
 
     def __init__(self) -> None:
-        self._heap: list[tuple[float, int, Tracked]] = []
+        self.heap: list[tuple[float, int, Tracked]] = []
         self._numbers = itertools.count()
 
     def add(self, at: float, wait: Tracked) -> None:
-        heapq.heappush(self._heap, (at, next(self._numbers), wait))
+        heapq.heappush(self.heap, (at, next(self._numbers), wait))
 
     @property
     def first(self) -> float:
-        while self._heap and self._heap[0][2].phase is TrackedPhase.ENDED:
-            heapq.heappop(self._heap)
-        return self._heap[0][0] if self._heap else math.inf
+        while self.heap and self.heap[0][2].phase is TrackedPhase.ENDED:
+            heapq.heappop(self.heap)
+        return self.heap[0][0] if self.heap else math.inf
 
     def take_due(self, now: float) -> Iterator[Tracked]:
         while self.first <= now:
-            yield heapq.heappop(self._heap)[2]
+            yield heapq.heappop(self.heap)[2]

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import math
+import weakref
 
 from coterie.durable.turns.asks import (
     Asked,
@@ -35,7 +36,7 @@ class LeavingWaits(WaitTable):
     def __init__(self, turn: Waiter, around: Surroundings, message: Identity, cursor: Cursor, began: float, blocks: bool) -> None:
         super().__init__(turn, around, message, cursor, began, blocks)
         self.failing_since = math.inf  # When a wait has first failed, since a failing wait has last ended.
-        self._idling = Idling(self, turn, self._now)
+        self._idling = Idling(weakref.proxy(self), turn, self._now)  # An attempt is freed without the garbage collector.
         self._is_noted = False  # Whether the cluster knows that the call only waits, with nothing to add since.
         self._is_leaving = False
         self._failing: Tracked | None = None  # The wait whose unexpected error is the `failure`.

@@ -6,13 +6,12 @@ cancel are known by the message that they name. A count tells equal ones apart.
 
 from __future__ import annotations
 
-from collections import Counter
-
 from coterie.actors.errors import IdConflict, InvalidRequest
 from coterie.durable.turns.adopted_asks import AdoptedAsks
 from coterie.durable.turns.asks import Asked, Beginning, NodeWaitStart, StepStart
 from coterie.durable.turns.cursor import Cursor
 from coterie.proto.call_digests import UNKNOWN
+from coterie.state.durable.journal_values import Step
 from coterie.state.durable.messages import Ask, ChosenId, key_in, label_in
 from coterie.state.durable.paths import numbered
 from coterie.state.durable.receipts import FirstCall
@@ -33,7 +32,7 @@ class WaitNames:
         # A deploy can change the meaning of an ask but keep its bytes. This maps an ask's kind and digest to its stored meaning.
         self._meanings = {(each.kind, each.digest): each.meaning for each in entries.values() if each.callee and each.meaning}
         self._adopted = AdoptedAsks(call, entries) if cursor.is_adopted else None
-        self._counts: Counter[bytes] = Counter()
+        self._counts: dict[bytes, int] = {}
         self._ids: dict[bytes, FirstCall] = {}  # The first ask with each `message_id`, by its ticket.
         self._steps: set[str] = set()  # The names of the steps that are open, or have a result.
         self._timed: set[tuple[str, str]] = set()  # The kinds and names of the open sleeps and waits for signals.
@@ -57,7 +56,7 @@ class WaitNames:
     def successor_of(self, wait: NodeWaitStart) -> bytes:
         """Return the id that the next sleep or `wait_for` of this name will get."""
         first_id = self._first_id(wait)
-        return numbered(first_id, self._counts[first_id])
+        return numbered(first_id, self._counts.get(first_id, 0))
 
     def _first_id(self, wait: NodeWaitStart) -> bytes:
         target = wait.wanted.target
@@ -77,7 +76,7 @@ class WaitNames:
         if wait.name in self._steps:
             raise InvalidRequest(f"this call already has a step {wait.name!r}; give each step its own name, as in f'charge {{customer}}'")
         self._steps.add(wait.name)
-        wait.step = wait.step._replace(id=self._numbered(text_key(*self._call, "step", wait.name)))
+        wait.step = Step(self._numbered(text_key(*self._call, "step", wait.name)), *wait.step[1:])
         return wait.step.id
 
     def _of_ask(self, wait: Asked) -> bytes:
@@ -116,6 +115,6 @@ class WaitNames:
 
     def _numbered(self, first_id: bytes) -> bytes:
         """Return `first_id` for its first use, and another id for each further one."""
-        earlier = self._counts[first_id]
-        self._counts[first_id] += 1
+        earlier = self._counts.get(first_id, 0)
+        self._counts[first_id] = earlier + 1
         return numbered(first_id, earlier)

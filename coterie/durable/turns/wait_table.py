@@ -6,7 +6,6 @@ This is the lowest layer of `Waits`. It keeps the indexes of the waits consisten
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import Callable, Collection
 from typing import Final, Protocol
 
@@ -40,6 +39,8 @@ from coterie.state.durable.messages import Identity, Message, Output
 from coterie.state.durable.paths import failure_id
 
 _IDLE: Final = (TrackedPhase.ASKING, TrackedPhase.WAITING, TrackedPhase.PAUSED, TrackedPhase.POSTPONED)
+_INDEXED: Final = (TrackedPhase.HELD, TrackedPhase.READY, *_IDLE)
+_CLOSED: Final = (TrackedPhase.RELEASED, TrackedPhase.ENDED)
 UNDER_WAY: Final = (TrackedPhase.STARTING, *_IDLE)
 TIMEOUTS: Final = (MarkKind.TIMED_OUT, MarkKind.INTERRUPTED)
 
@@ -68,6 +69,9 @@ class WaitTable:
     """The waits of one attempt, by their phases.
 
     Attributes:
+        open: The waits whose outcomes have not been released.
+        held: What the call gets as soon as it has a slot.
+        running: The steps that have begun, and whose functions have not ended.
         failure: The error with which the attempt fails, however its method ends. Nothing further begins then, and each wait raises
             `AttemptEnded` once the running steps have ended.
         has_withheld_step: Whether the turn is closing, and has kept a wait from beginning. The turn then abandons the call.
@@ -82,29 +86,35 @@ class WaitTable:
         self._now = around.ports.now
         self._message = message
         self._cursor = cursor
-        self._recorder = Recorder(turn.batch, self._now, message, began, bool(cursor.path.events) and not cursor.is_paced)
+        self._has_path = bool(cursor.path.events)  # Whether an earlier attempt has stored events. If not, the cursor is always done.
+        self._recorder = Recorder(turn.batch, self._now, message, began, self._has_path and not cursor.is_paced)
         self._recorder.gate = CancelGate(cursor.path)
         self._showing = Showing(turn.batch)
         self.blocks = blocks
 
         self._tracked: dict[Wait, Tracked] = {}  # All waits of the attempt, by their `start`.
         self._open: dict[bytes, Tracked] = {}  # The waits before the phase RELEASED, by their ids, oldest first.
-        self._in: dict[TrackedPhase, dict[Tracked, None]] = {phase: {} for phase in (TrackedPhase.HELD, TrackedPhase.READY, *_IDLE)}
+        self._in: dict[TrackedPhase, dict[Tracked, None]] = {phase: {} for phase in _INDEXED}
+        self._may_idle = False  # Whether any wait has been in a phase of `_IDLE`. Steps that succeed never are.
         self._requests: dict[Wait, Tracked] = {}  # The waits that have a `request`, by that request.
-        self._open_asks: Counter[bytes] = Counter()  # The open asks by the id of their entry, which asks with a `message_id` share.
+        self._open_asks: dict[bytes, int] = {}  # This counts the open asks by their entry, which asks with a `message_id` share.
         # The steps from the phase STARTING on whose function has not ended. A thread outlasts a wait that the method has stopped.
         self._running: dict[Tracked, None] = {}
         self._due: dict[Tracked, Output | BaseException] = {}  # What `release` hands out next: an outcome, or `RUN`.
         self._released: Tracked | None = None
         self._limited: dict[Tracked, None] = {}  # The waits with `give_up_after` that have begun, and lack an outcome.
         self._allowance = Allowance(cursor)
+        self.open: Collection[object] = self._open
+        self.held: Collection[object] = self._due
+        self.running: Collection[object] = self._running
 
         # With branches, an outcome or a beginning must wait until the event loop has settled, because a task may be about to cancel
         # a wait, or to choose among the outcomes so far. Each act of the method increments `_activity`.
         self._has_branches = cursor.has_branches
         self._has_method_ended = False
+        self._is_ending = False  # It is set together with `failure`, `has_withheld_step` and `_has_method_ended`.
         # Whether work has followed a timeout.
-        self._has_timeout = any(mark_of(each) in TIMEOUTS and each.size for each in cursor.entries.values())
+        self._has_timeout = bool(cursor.entries) and any(mark_of(each) in TIMEOUTS and each.size for each in cursor.entries.values())
         self.branches: Branches | None = None
         self.failure: BaseException | None = None
         self.has_withheld_step = False
@@ -121,15 +131,6 @@ class WaitTable:
         raise NotImplementedError
 
     @property
-    def open(self) -> Collection[object]:
-        return self._open
-
-    @property
-    def held(self) -> Collection[object]:
-        """What the call gets as soon as it has a slot."""
-        return self._due
-
-    @property
     def unfinished(self) -> Collection[Tracked]:
         return self._open.values()
 
@@ -138,27 +139,21 @@ class WaitTable:
         return self._in[TrackedPhase.PAUSED]
 
     @property
-    def runs_step(self) -> bool:
-        return bool(self._running)
-
-    @property
     def running_steps(self) -> list[str]:
         return [each.start.name for each in self._running]
 
     def has_step(self, start: StepStart) -> bool:
         return start in self._tracked
 
-    @property
-    def _is_ending(self) -> bool:
-        return self.failure is not None or self._has_method_ended or self.has_withheld_step
-
     def fail(self, error: BaseException | None) -> None:
         """Let the attempt fail with an error, however its method ends."""
         self.failure = self.failure or error
+        self._is_ending |= self.failure is not None
 
     def _move(self, wait: Tracked, phase: TrackedPhase) -> None:
         """Let a wait enter a phase. It drops the request of the earlier phase."""
-        self._idling.end()
+        if self._may_idle:
+            self._idling.end()
         if (request := wait.request) is not None:
             del self._requests[request]
             wait.request = None
@@ -171,7 +166,8 @@ class WaitTable:
             del self._in[wait.phase][wait]
         if phase in self._in:
             self._in[phase][wait] = None
-        if phase in (TrackedPhase.RELEASED, TrackedPhase.ENDED) and self._open.pop(wait.id, None) is not None:
+            self._may_idle |= phase in _IDLE
+        elif phase in _CLOSED and self._open.pop(wait.id, None) is not None:
             self._allowance.open_bytes -= wait.start.size
             if isinstance(wait.start, Asked):
                 self._close_ask(wait.start.entry_id)
@@ -188,16 +184,18 @@ class WaitTable:
         request: Beginning
         if isinstance(start, Asked):
             request = Asked(start.ask, start.meaning)
-        else:
-            request = NodeWaitStart(start.wanted) if isinstance(start, NodeWaitStart) else StepStart(start.name)
+        elif isinstance(start, NodeWaitStart):
+            request = NodeWaitStart(start.wanted)
             request.step = start.step
-        if isinstance(start, NodeWaitStart) and isinstance(request, NodeWaitStart):
             request.meaning = start.meaning
             request.signal_id = start.signal_id
             request.uses_queue = start.uses_queue
+        else:
+            request = StepStart(start.name)
+            request.step = start.step
         request.mark_id = mark_id
         request.is_open = True
-        request.join(self)
+        request.owner = self
         wait.request = request
         self._requests[request] = wait
         return request
@@ -211,7 +209,7 @@ class WaitTable:
 
     def _withdraw(self, wait: Tracked) -> None:
         """Stop waiting for a callee, or the cluster could see a deadlock that is none."""
-        if wait.start.is_ask and self._open_asks[wait.start.entry_id] <= (wait.id in self._open):
+        if wait.start.is_ask and self._open_asks.get(wait.start.entry_id, 0) <= (wait.id in self._open):
             self._turn.batch().withdrawn.append(wait.start.entry_id)
 
     def _mark(self, wait: Tracked, kind: MarkKind, outcome: Output | None) -> Mark:

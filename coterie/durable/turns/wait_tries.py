@@ -60,7 +60,7 @@ class RetriedWaits(LeavingWaits):
         if (kind := MarkKind.GUARD if isinstance(wait.start, Guard) else self._reason_to_end(wait)) is not None:
             self._end_for_good(wait, kind)
             return
-        if self._now() < wait.postponed_until:
+        if wait.postponed_until > -math.inf and self._now() < wait.postponed_until:
             self._await_next_try(wait)
             return
         self._begin_try(wait)
@@ -78,7 +78,8 @@ class RetriedWaits(LeavingWaits):
         elif isinstance(start, NodeWaitStart):
             milliseconds = start.wanted.milliseconds if start.is_timed else 0
             wait.due_at = self._now() + start.seconds_left if milliseconds is None else self._cursor.began[wait.id] + milliseconds / 1000
-        self._restart_timeout(wait)
+        if wait.owes_timeout is not None:
+            self._restart_timeout(wait)
 
     def answered(self, request: Wait, outcome: Output) -> None:
         """Take the cluster's answer to a request."""
@@ -121,7 +122,7 @@ class RetriedWaits(LeavingWaits):
         self._running.pop(wait, None)
         wait.interrupt = None
         wait.awaited = awaited
-        awaited.join(self)
+        awaited.owner = self
         awaited.is_open = True
         if self._cancelling is wait:
             self._cancelling = None
@@ -134,7 +135,10 @@ class RetriedWaits(LeavingWaits):
         else:
             self._leave_function(wait, awaited)
             self._allowance.result_bytes += size_of(result)
-            self._recorder.store_result(awaited.start.step, result, partial(self._take_result, wait, result))
+            if self._recorder.store_result(awaited.start.step, result):
+                self._take_result(wait, result)
+            else:
+                self._recorder.queue_result(awaited.start.step, result, partial(self._take_queued_result, wait, result))
         self._advance()
 
     def _take_result(self, wait: Tracked, result: Output) -> None:
@@ -143,6 +147,9 @@ class RetriedWaits(LeavingWaits):
             return
         wait.interruption = None
         self._set_ready(wait, result)
+
+    def _take_queued_result(self, wait: Tracked, result: Output) -> None:
+        self._take_result(wait, result)
         self._advance()
         self._turn.follow_waits()
 
@@ -244,10 +251,11 @@ class RetriedWaits(LeavingWaits):
     def _reason_to_end(self, wait: Tracked) -> MarkKind | None:
         if wait.is_over_limit:
             return MarkKind.EXHAUSTED
-        if self._must_cancel:
+        if self._is_cancelled and self._must_cancel:
             return MarkKind.CANCELLED
         has_used_attempts = wait.start.attempts is not None and wait.failures >= wait.start.attempts
-        return MarkKind.GAVE_UP if has_used_attempts or self._now() >= wait.give_up_at else None
+        is_overdue = wait.give_up_at < math.inf and self._now() >= wait.give_up_at
+        return MarkKind.GAVE_UP if has_used_attempts or is_overdue else None
 
     def _review(self, wait: Tracked) -> None:
         """End a wait or try it again, if that is due. A plain function is left to finish."""

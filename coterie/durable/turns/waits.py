@@ -120,6 +120,8 @@ class Waits(OvertakenWaits):
     @property
     def is_asking(self) -> bool:
         """Whether the call waits for something that may take long, and needs no slot."""
+        if not (self._may_idle or self._open_asks or self._has_path):
+            return False
         is_pausing = bool(self._in[TrackedPhase.PAUSED] or self._in[TrackedPhase.POSTPONED])
         return is_pausing or bool(self._open_asks or self._in[TrackedPhase.WAITING]) or self._is_stalled
 
@@ -181,7 +183,8 @@ class Waits(OvertakenWaits):
         self._note_activity()
         start.belong_to(self._message)
         wait = Tracked(start, self._names.identify(start))
-        if not self._cursor.knows(wait.id):
+        is_known = self._has_path and self._cursor.knows(wait.id)
+        if not is_known:
             try:
                 wait.is_over_limit = not self._allowance.admit(start, is_limited)
             except BaseException:
@@ -189,10 +192,11 @@ class Waits(OvertakenWaits):
                 raise
         start.hides_errors = True
         start.is_open = True
-        start.join(self)
+        start.owner = self
         self._abort = start.abort
         self.branches = start.branches
-        self._idling.end()
+        if self._may_idle:
+            self._idling.end()
         wait.began_at = self._now()
         if not (self._open or self._due):
             self.since = wait.began_at
@@ -201,19 +205,19 @@ class Waits(OvertakenWaits):
         self._in[wait.phase][wait] = None
         self._allowance.open_bytes += start.size
         if isinstance(start, Asked):
-            self._open_asks[start.entry_id] += 1
+            self._open_asks[start.entry_id] = self._open_asks.get(start.entry_id, 0) + 1
             self._is_noted &= start.timeout is None
         if isinstance(start, NodeWaitStart):  # A cancel lands only on a wait without an outcome.
             start.drops_unfit = self._around.unfit == "letter" or self._must_cancel
         if isinstance(start, StepStart) and start.inputs:
             wait.digests = self._inputs.take(wait.id, start.name, start.inputs)
-        if self._cursor.knows(wait.id):
+        if is_known:
             self._replay(wait)
         elif start.mistake:
             self.fail(InvalidRequest(f"the call begins {describe_wait(start)} {start.mistake}"))
         elif isinstance(start, NodeWaitStart) and start.uses_queue and not self._around.has_format_15():
             self.fail(InvalidRequest(f"the call begins {describe_wait(start)}, which needs queues of signals; upgrade all nodes to 0.12.0"))
-        wait.was_held_back = self._cursor.owes_old_waits
+        wait.was_held_back = self._has_path and self._cursor.owes_old_waits
         self._advance()
 
     def _replay(self, wait: Tracked) -> None:
@@ -312,7 +316,8 @@ class Waits(OvertakenWaits):
     def _note_activity(self) -> None:
         """Note an act of the method. An outcome that has caused it comes first."""
         self._activity += 1
-        self._note_woken()
+        if self._released is not None:
+            self._note_woken()
 
     def _is_settled(self, wait: Tracked) -> bool:
         """Return whether the method has reacted to all so far. If not, find out when."""
@@ -326,14 +331,21 @@ class Waits(OvertakenWaits):
         return False
 
     def _advance(self) -> None:
-        self._note_woken()
+        """Do what has become possible. Each check runs only while its subject exists."""
+        if self._released is not None:
+            self._note_woken()
         if self._inputs.is_due and not self._cursor.owes_waits and not self._is_ending:
             self._judge_inputs()
         if self._unwanted and not self._is_ending:
             self._cancel_unwanted()
-        if self._cursor.is_done and not self._is_ending:
-            self._recorder.store_lifts()
-            self._begin_held()
+        if not self._is_ending and (not self._has_path or self._cursor.is_done):
+            if self._recorder.gate.has_changed:
+                self._recorder.store_lifts()
+            if self._has_departure:
+                self._has_departure = False
+                self._store(departure=Departure(self._cursor.path.departure.number))
+            if self._in[TrackedPhase.HELD]:
+                self._begin_held()
             if self._showing.is_due and self._open:
                 self._store_shown()
             if self._gather is not None:
@@ -341,14 +353,15 @@ class Waits(OvertakenWaits):
             if self._is_cancelled:
                 self._land_cancel()
         if not self._is_ending:
-            self._release_next()
+            if self._has_path or self._arrived or self._in[TrackedPhase.READY]:
+                self._release_next()
             if self._gather is not None and self._released is None and self._gather.is_due(self._open):
                 self._gather.cancel()
-            if self._may_end_early:
+            if (self._may_idle or self._has_path) and self._may_end_early:
                 self._check_ending(self._now())
-        if self.only_waits:
+        if self._may_idle and self.only_waits:
             self._idling.begin(has_asks=bool(self._in[TrackedPhase.ASKING]))
-        else:
+        elif self._may_idle:
             self._idling.end()
         if (self.failure is not None or self._has_method_ended) and not self._running:  # A task group would cancel a running step.
             self._end_all(AttemptEnded(_METHOD_HAS_ENDED if self.failure is None else str(self.failure)))
@@ -375,20 +388,15 @@ class Waits(OvertakenWaits):
         self.fail(PathChanged("the call runs again, to check the inputs of its steps or the value of a signal"))
 
     def _begin_held(self) -> None:
-        if self._has_departure:
-            self._has_departure = False
-            self._store(departure=Departure(self._cursor.path.departure.number))
-        if not self._in[TrackedPhase.HELD]:
-            return
         held = self._admit_held()
         if self._gather is not None:
             held = list(filter(self._gather.admits, held))
         if not held or not self._is_settled(held[0]):
             return
         if self._turn.is_closing:  # The end of the grace period could cut the work off, or the stop could look like the method's own.
-            self.has_withheld_step = True
+            self.has_withheld_step = self._is_ending = True
             return
-        if new := [each for each in held if each.error is None and self._cursor.is_new(each.id)]:
+        if new := [each for each in held if each.error is None and (not self._has_path or self._cursor.is_new(each.id))]:
             for wait in new:
                 self._recorder.note(wait.beginning)
                 if isinstance(wait.start, NodeWaitStart) and wait.start.problem:
@@ -409,7 +417,7 @@ class Waits(OvertakenWaits):
 
     def _release_next(self) -> None:
         """Choose the outcome that the method gets next, if one is due."""
-        event = self._cursor.next
+        event = self._cursor.next if self._has_path else None
         wait: Tracked | None
         if self._cursor.unanswered and (expired := [each for each in self._in[TrackedPhase.READY] if self._has_expired_again(each)]):
             wait = expired[0]
@@ -423,6 +431,15 @@ class Waits(OvertakenWaits):
             self._move(wait, TrackedPhase.READY)  # A further delay would only use up the timeouts of other waits.
         if wait is None or wait.phase is not TrackedPhase.READY:
             return
+        if not (self._has_path and self._pace(wait)) and self._is_settled(wait):
+            assert wait.outcome is not None
+            wait.lasted = 0.0 if self.blocks else max(0.0, self._now() - wait.began_at)
+            self._move(wait, TrackedPhase.RELEASED)
+            self._released = wait
+            self._due[wait] = wait.outcome
+
+    def _pace(self, wait: Tracked) -> bool:
+        """Delay an outcome as the stored path demands. Returns whether it does."""
         seconds = wait.began_at + self._cursor.duration_of(wait.id) - self._now()
         timeouts = 0 if wait.has_awaited_timeouts or not has_effect(wait.start) else self._cursor.timeouts_before(wait.id)
         if timeouts and wait.start.on_postponed is not None:
@@ -437,12 +454,9 @@ class Waits(OvertakenWaits):
             if wait.is_doubted:
                 self._cursor.note_doubt()
             wait.start.on_postponed(seconds)  # The timer runs beside the method's own, and the class's `timeout` leaves it out.
-        elif self._is_settled(wait):
-            assert wait.outcome is not None
-            wait.lasted = 0.0 if self.blocks else max(0.0, self._now() - wait.began_at)
-            self._move(wait, TrackedPhase.RELEASED)
-            self._released = wait
-            self._due[wait] = wait.outcome
+        else:
+            return False
+        return True
 
     def _has_expired_again(self, wait: Tracked) -> bool:
         return wait.id in self._cursor.unanswered and wait.failure is not None
@@ -485,9 +499,9 @@ class Waits(OvertakenWaits):
         self._released = None
         wait.earlier_waits = len(self._tracked)
         self._allowance.has_met_limit |= wait.interruption is MarkKind.EXHAUSTED
-        if self._cursor.has_end(wait.id):
+        if self._has_path and self._cursor.has_end(wait.id):
             self._note_replayed(wait)
-        elif not self._has_expired_again(wait):  # The path already has the work that has followed such a timeout.
+        elif wait.failure is None or not self._has_expired_again(wait):  # The path already has the work after such a timeout.
             self._unused = wait
             self._freed += self._freed_by(wait)  # A replayed wait counts nothing, or each return of a call would earn its whole journal.
             is_refused = wait.start.is_ask and isinstance(wait.outcome, BaseException) and wait.failure is None
@@ -545,7 +559,7 @@ class Waits(OvertakenWaits):
             case OrphansCancelled():
                 self._gather = None
             case MethodEnded():
-                self._has_method_ended = True
+                self._has_method_ended = self._is_ending = True
                 self._read_last_answers(event)
             case SignalUsed() | SignalJudged():
                 self._note_fit(wait, event)
@@ -665,13 +679,18 @@ class Waits(OvertakenWaits):
         waits = list(self._open.values())
         new = [each for each in waits if not self._cursor.knows(each.id)]
         if self.failure is None:
-            self.failure = self._cursor.depart([each.beginning for each in new or waits])
+            self.fail(self._cursor.depart([each.beginning for each in new or waits]))
 
     @property
     def wake_at(self) -> float:
         if self._is_ending:  # Only a coroutine that hangs in a step is still interrupted.
             return self.give_up_at
-        due_at = min(self._deadlines.first, self._alarms.first, self._idling.check_at, self._showing.due_at if self._open else math.inf)
+        due_at = self._showing.due_at if self._open else math.inf
+        if self._deadlines.heap or self._alarms.heap:
+            due_at = min(due_at, self._deadlines.first, self._alarms.first)
+        if not (self._may_idle or self._has_path):
+            return due_at
+        due_at = min(due_at, self._idling.check_at)
         return min(due_at, self.depart_at, self._leave_at) if self._may_end_early else due_at
 
     def flush(self) -> None:
@@ -687,7 +706,7 @@ class Waits(OvertakenWaits):
 
     def withhold_steps(self) -> None:
         """Begin nothing further. See `has_withheld_step`."""
-        self.has_withheld_step = True
+        self.has_withheld_step = self._is_ending = True
         self._turn.follow_waits()
 
     def _end_all(self, error: BaseException) -> None:
@@ -705,7 +724,7 @@ class Waits(OvertakenWaits):
     def end(self, error: BaseException) -> None:
         """Fail the open waits. The cluster keeps the asks for the next attempt."""
         self._note_woken()
-        self._has_method_ended = True
+        self._has_method_ended = self._is_ending = True
         self._recorder.drop_results()
         self._showing.store()
         for answer in self._last_answers:
@@ -713,6 +732,8 @@ class Waits(OvertakenWaits):
         self._end_all(error)
         self._idling.end()
         self._turn.batch().growth -= self._freed
+        for wait in self._tracked.values():  # The attempt is then freed without the garbage collector.
+            wait.start.owner = wait.awaited.owner = None
 
     # -- for the test helpers, whose clock stands still -------------------------------------------------------------------------
 

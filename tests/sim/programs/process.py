@@ -121,6 +121,9 @@ class Process:
         method(*args)
         self._flush_in(0)
 
+    def change_call(self, turn: KeyTurn, method: Callable[..., object], *args: object) -> None:
+        self.change(method, *args)
+
     def end_call(self, turn: KeyTurn, effects: Effects) -> None:
         self.change(turn.succeeded, effects)
 
