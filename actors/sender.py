@@ -64,6 +64,15 @@ def current_sender() -> str:
     return "" if attempt is None else attempt.sender
 
 
+def later_sender() -> Callable[[], str]:
+    """Return a function that gives this `current_sender`, even after the attempt.
+
+    Only the attempts of actors' messages keep their text for so long.
+    """
+    attempt = current.get()
+    return str if attempt is None or attempt._token is None else attempt._describe
+
+
 def digest_of_caller(meaning: bytes) -> bytes:
     """Return the digest of a call with an id that the running code makes now."""
     attempt = current.get()

@@ -100,9 +100,10 @@ def may_end(thread: threading.Thread) -> None:
 
 def new_queue() -> queue.SimpleQueue[Any]:
     """Return a queue for this process's threads, whether they are real or green."""
-    if patcher() == "eventlet":  # eventlet leaves the C queue alone, but patches the locks of the Python queue.
+    patched_by = patcher()
+    if patched_by == "eventlet":  # eventlet leaves the C queue alone, but patches the locks of the Python queue.
         return queue._PySimpleQueue()  # type: ignore[attr-defined, no-any-return]
-    return queue.SimpleQueue() if patcher() else _queue.SimpleQueue()
+    return queue.SimpleQueue() if patched_by else _queue.SimpleQueue()
 
 
 class Bell:

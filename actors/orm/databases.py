@@ -176,7 +176,7 @@ def close_old_connections(everything: bool = False) -> None:
 
 def in_atomic_block() -> bool:
     """Return whether this thread is inside `atomic`, apart from that of a `TestCase`."""
-    return any(map(has_own_block, _connections()))
+    return "django.db" in sys.modules and any(map(has_own_block, _connections()))
 
 
 def loop_is_in_atomic_block() -> bool:

@@ -39,7 +39,12 @@ class _Wakeups:
         if not self._called:
             self._called = True
             loop = self._loop()
-            if loop is not None:
+            if loop is None:
+                return
+            # Only a signal handler can run in the loop's thread while the loop sleeps, and it is in no task.
+            if asyncio._get_running_loop() is loop and asyncio.current_task() is not None:
+                loop.call_soon(self._wake_all)
+            else:
                 with contextlib.suppress(RuntimeError):  # The loop may be closed.
                     loop.call_soon_threadsafe(self._wake_all)
 

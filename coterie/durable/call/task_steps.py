@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from coterie.actors.errors import InvalidRequest, PayloadTooLarge
-from coterie.actors.host_process.imports import IMPORTING
 from coterie.durable.call.call import Keeper
 from coterie.durable.encoding.replies import results_of
 from coterie.state import checks, codec
@@ -53,9 +52,6 @@ def prepare_step(keeper: Keeper, name: str, call: partial[Any], hint: object, at
 
 
 def _task_of(call: partial[Any]) -> AnyTask | None:
-    if "coterie.taskqueue.tasks.task" not in sys.modules:  # An application without tasks never pays for that import.
-        return None
-    with IMPORTING:
-        from coterie.taskqueue.tasks.task import Task
-
-    return call.func if isinstance(call.func, Task) and call.func.step_codec is not None else None
+    # An application without tasks never pays for that import. No task exists until its class does.
+    cls: type[AnyTask] | None = getattr(sys.modules.get("coterie.taskqueue.tasks.task"), "Task", None)
+    return call.func if cls is not None and isinstance(call.func, cls) and call.func.step_codec is not None else None

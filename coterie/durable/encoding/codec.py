@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable
 from functools import cache, lru_cache, partial
+from types import NoneType
 from typing import Any, Final, NamedTuple
 
 from coterie.actors.errors import InvalidRequest, PayloadTooLarge, UndecodablePayload
@@ -22,6 +23,8 @@ from coterie.state.durable.messages import MAX_DATA, label_in
 # This text replaces the class name of a reply that only has the form with type tags. A caller of 0.6.0 quotes the text in its error.
 _ONLY_EXACT: Final = "a reply of coterie 0.7.0"
 ANY_JSON: Final = payloads.decoder()
+_UNTAGGED: Final = (*SCALARS, *BINARY)
+_UNCHANGED: Final = (int, str, bool, NoneType)
 
 
 class Encoded(NamedTuple):
@@ -65,6 +68,9 @@ class Classes:
 
     Args:
         method: The name of the annotated method, for errors.
+
+    Attributes:
+        unchanged: A reply of exactly one of these classes is immutable, and decoding gives an equal value of its class.
     """
 
     def __init__(self, hint: object, method: str = "on_receive") -> None:
@@ -75,6 +81,11 @@ class Classes:
         self._exact = cache(partial(ExactCodec, hint, "reply", MAX_DATA))
         self._shape = shape = Shape(hint)
         self._members = [] if shape.cls is object else [Member(each) for each in shape.members]
+        # Any other annotation may convert a value, as `float` and a validator do.
+        self.unchanged = (
+            _UNCHANGED if hint is object else tuple(each for each in _UNCHANGED if each is (NoneType if hint is None else hint))
+        )
+        self._has_json_form = False
         self._by_name: dict[str, list[Member]] = {}
         for member in self._members:
             for name in names_taken_by(member.shape):
@@ -156,15 +167,16 @@ class Classes:
 
     def check_replies(self) -> None:
         """Raise InvalidRequest if one of the types has no JSON form."""
-        if any(member.shape.cls not in BINARY for member in self._members):
+        if not self._has_json_form and any(member.shape.cls not in BINARY for member in self._members):
             self._exact()
+        self._has_json_form = True
 
     def encode_reply(self, value: object) -> Encoded:
         """Encode a reply that `decode_reply` gives back as it was.
 
         Raises InvalidRequest or PayloadTooLarge.
         """
-        if not self._members or value is None or type(value) in (*SCALARS, *BINARY):
+        if not self._members or value is None or type(value) in _UNTAGGED:
             return self._released_reply(value)
         try:
             released = self._released_reply(value)
@@ -194,7 +206,7 @@ class Classes:
     def _released_reply(self, value: object) -> Encoded:
         """Encode a reply that a caller of 0.6.0 gets back equal."""
         # The name omits the classes of a container's items, since the reply's own annotation checks the items.
-        name = label_of(value).partition("[")[0]
+        name = "" if type(value) in _UNCHANGED else label_of(value).partition("[")[0]
         headers = {CLASS_HEADER: name} if name else None
         if not self._members and name in ("", BYTES):
             data = payloads.encode(value)

@@ -330,7 +330,7 @@ class Waits(OvertakenWaits):
             wait.start.settle()
         return False
 
-    def _advance(self) -> None:
+    def _advance(self) -> None:  # noqa: C901 - Each event passes here, so the guards save calls.
         """Do what has become possible. Each check runs only while its subject exists."""
         if self._released is not None:
             self._note_woken()

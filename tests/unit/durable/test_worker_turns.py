@@ -1,17 +1,20 @@
 """A worker runs the keys of a node whose log and clock the test controls."""
 
+import gc
 import math
+import weakref
 
 import pytest
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.runtime import LightFuture
 from coterie.durable.turns import key_worker
-from coterie.durable.turns.asks import Abandoned, Asked
+from coterie.durable.turns.asks import RUN, Abandoned, Asked, StepResult, StepStart
 from coterie.durable.turns.batching import Effects
 from coterie.durable.turns.key_memory import MIN_LOADED, RETURN_AFTER
 from coterie.durable.turns.key_turn import READ_PAUSE
 from coterie.durable.turns.key_worker import MAX_RETURNS, RESUME_AFTER, KeyWorker, Terms
+from coterie.durable.turns.path_recorder import RESULT_PATIENCE
 from coterie.durable.turns.surroundings import Surroundings
 from coterie.proto.record_batch import CLASS_HEADER, KEY_HEADER
 from coterie.sdk.holder import HolderPorts
@@ -34,7 +37,7 @@ class Site:
     """The worker of "cart". Another worker, which the test plays, has the class "bank".
 
     Attributes:
-        held: The reads with these names get no answer from the node, and the latest one of each is kept here.
+        held: The reads with these names get no answer from the node, and the latest one of each is kept here. "command" holds commands.
     """
 
     def __init__(self, concurrency=1, instances=()):
@@ -50,9 +53,10 @@ class Site:
         self.run()
 
     def _ask(self, message):
-        if isinstance(message, StateRead) and message.op in self.held:
-            self.held[message.op] = LightFuture()
-            return self.held[message.op]
+        name = message.op if isinstance(message, StateRead) else "command"
+        if name in self.held:
+            self.held[name] = LightFuture()
+            return self.held[name]
         return self.node.ask(message)
 
     def run(self, seconds=0.05):
@@ -313,3 +317,51 @@ def test_a_worker_that_has_lost_its_lock_confirms_and_broadcasts_nothing():
     site.worker.done(second)
     site.worker.close()
     assert (results, site.worker.has_finished) == ([False, False], False)
+
+
+def run_step(site, turn, name):
+    start = StepStart(name)
+    turn.ask(start, has_message=True)
+    site.run()
+    assert start.reply.get(timeout=0) is RUN
+    turn.end_step(StepResult(start), Output("reply", "", b"1"))
+
+
+def test_a_change_of_a_call_needs_a_flush_only_once_something_is_due(site):
+    worker = site.worker
+    turn = site.begin("a")
+    assert worker.due_at(turn) == math.inf
+    run_step(site, turn, "reserve")
+    assert worker.due_at(turn) == site.node.now() + RESULT_PATIENCE
+    turn.ask(StepStart("charge"), has_message=True)
+    assert worker.due_at(turn) == -math.inf
+    site.held["command"] = None
+    worker.flush()
+    assert worker.committer.ready_at is None
+    turn.ask(StepStart("ship"), has_message=True)
+    assert worker.due_at(turn) == math.inf
+
+
+def test_a_call_that_frees_its_slot_needs_a_flush_even_during_a_command(site):
+    worker = site.worker
+    turn = site.begin("a")
+    turn.note("an error")
+    turn.batch().patience = 0
+    site.held["command"] = None
+    worker.flush()
+    assert worker.committer.ready_at is None
+    turn.ask(Asked(Ask(b"", "", 0, b"", "cart", Mail(b"1", {KEY_HEADER: "b"}))), has_message=True)
+    assert worker.due_at(turn) == -math.inf
+
+
+def test_an_ended_attempt_needs_no_garbage_collector(site):
+    turn = site.begin("a")
+    run_step(site, turn, "reserve")
+    run_step(site, turn, "charge")
+    waits = weakref.ref(turn.message_waits)
+    gc.disable()
+    try:
+        site.finish(turn)
+        assert waits() is None
+    finally:
+        gc.enable()
