@@ -207,6 +207,9 @@ class CallBranches:
         if (call := self._call()) is not None and call.limit is not None:
             self._soon(self._suspend, is_suspended)
 
+    def renew_timeout(self, seconds: float) -> None:
+        self._soon(self._renew, seconds)
+
     def cancel(self) -> None:
         self._soon(self._cancel)
 
@@ -254,6 +257,10 @@ class CallBranches:
         elif not is_suspended and self._remaining is not None:
             limit.reschedule(self._loop.time() + self._remaining)
             self._remaining = None
+
+    def _renew(self, call: Call, seconds: float) -> None:
+        if self._remaining is not None:
+            self._remaining = seconds
 
     def _cancel(self, call: Call) -> None:
         call.is_aborted = True

@@ -1,4 +1,4 @@
-"""Lets a local call leave at each wait, also that of a named actor.
+"""Lets a local call leave at its waits, also that of a named actor.
 
 The pacer alone decides when a call leaves. Its runner then drops the turn, as after a takeover, and `LocalNode.away` says when it returns.
 """
@@ -6,12 +6,17 @@ The pacer alone decides when a call leaves. Its runner then drops the turn, as a
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
+from coterie.durable.turns.idling import MANY_WAITS
 from coterie.durable.turns.key_turn import KeyTurn
 from coterie.durable.turns.named_turn import NamedTurn
 from coterie.durable.turns.turn import Turn
+from coterie.durable.turns.waits import Waits
 from coterie.state.durable.journal_values import Got
+
+# A call lingers only if none of its timeouts ends within so many seconds, since the timer of an ask counts real time.
+FAR: Final = 600.0
 
 
 class Absence(NamedTuple):
@@ -19,6 +24,14 @@ class Absence(NamedTuple):
 
     waiting: Got
     seconds: float
+
+
+def should_linger(waits: Waits, absence: Absence) -> bool:
+    """Return whether a call stays, so that its replays don't grow with its square.
+
+    A call with many waits leaves only when their number has doubled.
+    """
+    return waits.replayed >= MANY_WAITS and waits.count < 2 * waits.replayed and absence.seconds > FAR
 
 
 class LocalTurn(Turn):

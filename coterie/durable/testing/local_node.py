@@ -349,7 +349,7 @@ class LocalNode:
                 # A timer without a `seq` has sent no message, because it was postponed.
                 if due.wait or self.table.timers[name].rows[timer_key(due.key, due.name)].seq:
                     yield Party(name, due.key), due.name
-        self._move_to(end)
+        self._move_to(max(self.passed, end))  # A call that lingers may have moved the clock further.
 
     def _fire(self, name: str, due: Due) -> None:
         self._schedule.chosen = name, due

@@ -23,6 +23,9 @@ class _NoWorker:
         if turn.may_resume:
             turn.resume()
 
+    def may_linger(self, turn: KeyTurn, size: int) -> bool:
+        return False
+
     def has_room_for(self, message: Message) -> bool:
         return False
 

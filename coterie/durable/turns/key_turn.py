@@ -47,6 +47,7 @@ class TurnOwner(Protocol):
     def collect(self, turn: KeyTurn) -> None: ...
     def follow(self, turn: KeyTurn) -> None: ...
     def has_room_for(self, message: Message) -> bool: ...
+    def may_linger(self, turn: KeyTurn, size: int) -> bool: ...
 
 
 class KeyTurn(Turn):
@@ -238,6 +239,9 @@ class KeyTurn(Turn):
     @property
     def is_at_rest(self) -> bool:
         return super().is_at_rest and not self._reads
+
+    def may_linger(self, size: int) -> bool:
+        return self._owner.may_linger(self, size + self.loaded_bytes)
 
     def leave(self, waiting: Got, seconds: float) -> None:
         pause = 0 if seconds == math.inf else min(math.floor(seconds * 1000) + 1, UNTIL_RETRY // 4)

@@ -62,6 +62,11 @@ class Recorder:
         if refusal:
             self._refusals.append(refusal)
 
+    def restart(self) -> None:
+        """Time the further events as if a quick replay had just ended."""
+        self._began = self._latest_at = self._now()
+        self._follows_quick_replay = True
+
     def note_end(self, wait: bytes, mark: Mark | None = None, refusal: bytes = b"", lasted: float = 0.0, label: str = "") -> None:
         self.note(PathEvent(EventKind.ENDED, wait, label=label, lasted=lasted), mark, refusal)
 

@@ -102,6 +102,12 @@ class Tracked:
         return min(self.review_at, self.due_at)
 
     @property
+    def earliest_end(self) -> float:
+        """When the wait may end at the earliest. An answer or a signal may come at once."""
+        is_sleep = isinstance(self.start, NodeWaitStart) and self.start.wanted.kind is EventKind.SLEEP
+        return self.next_time if is_sleep or self.phase is TrackedPhase.POSTPONED else -math.inf
+
+    @property
     def beginning(self) -> PathEvent:
         start = self.start
         if isinstance(start, Asked):

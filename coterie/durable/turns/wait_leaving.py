@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 import weakref
+from typing import Final
 
 from coterie.durable.turns.asks import (
     Asked,
@@ -24,6 +25,8 @@ from coterie.state.durable.journal_values import (
 from coterie.state.durable.messages import Identity
 from coterie.state.durable.paths import failure_id
 
+WAIT_BYTES: Final = 4096  # A wait takes about this much memory beside its data.
+
 
 class LeavingWaits(WaitTable):
     """Lets an attempt spend its waits and pauses outside its process.
@@ -39,6 +42,8 @@ class LeavingWaits(WaitTable):
         self._idling = Idling(weakref.proxy(self), turn, self._now)  # An attempt is freed without the garbage collector.
         self._is_noted = False  # Whether the cluster knows that the call only waits, with nothing to add since.
         self._is_leaving = False
+        # When this attempt has begun, or else the oldest wait that it has taken over.
+        self.first_began_at = began - max(cursor.path.ages.values(), default=0.0)
         self._failing: Tracked | None = None  # The wait whose unexpected error is the `failure`.
         # The latest wait whose outcome no earlier attempt has got, unless a new wait has begun since.
         self._unused: Tracked | None = None
@@ -75,6 +80,53 @@ class LeavingWaits(WaitTable):
         if not self._is_noted:
             self._is_noted = True
             self._turn.note_waiting(self._prepare_waiting())
+
+    @property
+    def count(self) -> int:
+        """The number of waits that a return would replay."""
+        return len(self._tracked)
+
+    @property
+    def size(self) -> int:
+        """Roughly the bytes of memory that its waits take."""
+        return WAIT_BYTES * self.count + self._allowance.open_bytes + self._allowance.ended_bytes
+
+    @property
+    def last_asked_at(self) -> float:
+        """When the latest open ask has begun. It needs such an ask."""
+        return next(reversed(self._in[TrackedPhase.ASKING])).began_at
+
+    @property
+    def replayed(self) -> int:
+        """The number of waits with which this attempt has begun."""
+        return self._cursor.count
+
+    def begin_lingering(self) -> None:
+        """Stay after `leave_to_wait`. Only the turn of a test survives that."""
+        self._idling.begin_lingering()
+
+    def note_return(self) -> None:
+        """End the lingering. The call's times count from now, as in a new attempt."""
+        self._is_leaving = False
+        self._recorder.restart()
+        if self.branches is not None:
+            self.branches.renew_timeout(self._around.timeout)
+
+    def note_lingering(self) -> None:
+        """Tell the cluster that the call has reacted to its outcomes, and only waits.
+
+        The note names no waits, since its cost must not grow with their number.
+        """
+        if self._recorder.has_events:
+            self._bind()
+        self._showing.store()
+        if not self._is_noted:
+            self._is_noted = True
+            self._store_left()
+        self._turn.note_waiting(Got(self._message.topic, self._message.seq, [], False))
+
+    def reconsider_lingering(self) -> None:
+        self._idling.reconsider()
 
     def leave_to_wait(self, is_settled: bool = False) -> None:
         """End the attempt. The next one follows an outcome, or a time of its waits.

@@ -25,6 +25,7 @@ class Allowance:
 
     Attributes:
         open_bytes: The size of the open waits.
+        ended_bytes: The size of the other waits, with their outcomes.
         result_bytes: The size of the results of the message's steps.
         has_met_limit: Whether the method has got `TooManyWaits`.
     """
@@ -33,6 +34,7 @@ class Allowance:
         self._count = cursor.count  # The message's waits so far.
         self._undo_count = 0  # The waits for which this attempt has asked since it has met the limit.
         self.open_bytes = 0
+        self.ended_bytes = 0
         self.result_bytes = sum([each.size for each in cursor.entries.values() if not each.callee])
         self.has_met_limit = False
 

@@ -168,7 +168,9 @@ class WaitTable:
             self._in[phase][wait] = None
             self._may_idle |= phase in _IDLE
         elif phase in _CLOSED and self._open.pop(wait.id, None) is not None:
-            self._allowance.open_bytes -= wait.start.size
+            size = wait.start.size
+            self._allowance.open_bytes -= size
+            self._allowance.ended_bytes += size + (len(wait.outcome.data) if isinstance(wait.outcome, Output) else 0)
             if isinstance(wait.start, Asked):
                 self._close_ask(wait.start.entry_id)
         wait.phase = phase

@@ -96,6 +96,8 @@ class Grants(dict[str, Grant]):
         is_newer: Callable[[Head], bool],
     ) -> None:
         super().__init__()
+        # For each granted key whose call lingers: whether it has reacted to all its outcomes. This is not stored, so no rule may read it.
+        self.lingering: dict[str, bool] = {}
         self._is_awaited = is_awaited
         self._needs_format_11 = needs_format_11
         self._has_marks = has_marks
@@ -179,6 +181,7 @@ class Grants(dict[str, Grant]):
     def end(self, key: str) -> None:
         if (grant := self.pop(key, None)) is not None:
             del self.held[grant.lock][key]
+            self.lingering.pop(key, None)
 
     # -- placement. The caller saves each head that it passes in ----------------------------------------------------------------
 

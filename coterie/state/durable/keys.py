@@ -331,6 +331,11 @@ class Keys:
         has_mail = head.waiting > 0
         if has_mail and self._clock.format >= FORMAT_14 and (begins_wait or (waiting is not None and commit.ending != "retry")):
             head.waited_until = self._clock.time
+        is_lingering = waiting is not None and not waiting.ids
+        if commit.handled:
+            self.grants.lingering.pop(commit.key, None)
+        elif is_lingering or commit.key in self.grants.lingering:
+            self.grants.lingering[commit.key] = is_lingering
         # An empty mailbox ends the grant too, because the key's head may then be removed, and a grant must not outlast it.
         if commit.ending or not has_mail:
             self._end(worker, head, commit, is_away=waiting is not None)
@@ -503,6 +508,8 @@ class Keys:
 
     def wake(self, key: str) -> bool:
         """Let a call that has left its process run again. Returns whether it had left."""
+        if key in self.grants.lingering:
+            self.grants.lingering[key] = False
         head = self.rows.find(key)
         return head is not None and head.is_away and self.retry(head)
 

@@ -92,6 +92,8 @@ def _rests(table: ActorTable, party: Party, wall: float) -> bool:
         return False
     if (first := table.first_mail(party)) is not None and table.journals.is_cancel_pending(party, Identity.of(first)):
         return False
+    if party.key and (has_reacted := table.keyed[party.actor].grants.lingering.get(party.key)) is not None:
+        return has_reacted
     if (wait := next(table.waits.of(party), None)) is None:
         return True
     # One of several waits may have just ended. The call has then reacted once it has begun a further wait, or has had time for that.

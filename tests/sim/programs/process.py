@@ -141,5 +141,8 @@ class Process:
 
     is_crowded = False
 
+    def may_linger(self, turn: KeyTurn, size: int) -> bool:
+        return False
+
     def has_room_for(self, message: Message) -> bool:
         return False

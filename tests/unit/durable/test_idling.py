@@ -35,6 +35,7 @@ class Call:
         self.is_suspended = False
         self.left_after = self.healthy_after = None
         self.checks = []
+        self.count = 1
         self.idling = Idling(self, self, lambda: self.now)
         self.idling.begin(has_asks=callees is not None)
 
