@@ -45,6 +45,10 @@ def limited(what: str, data: bytes) -> bytes:
     return data
 
 
+def _only_exact(data: bytes) -> Encoded:
+    return Encoded(limited("reply", data), {CLASS_HEADER: _ONLY_EXACT, EXACT_HEADER: ""})
+
+
 @lru_cache(maxsize=4096)
 def _encoder(cls: type) -> Callable[[object], bytes]:
     """Return an encoder for a reader of the same class, which `publish` can't assume."""
@@ -178,24 +182,35 @@ class Classes:
         """
         if not self._members or value is None or type(value) in _UNTAGGED:
             return self._released_reply(value)
+        simple = None
+        with contextlib.suppress(InvalidRequest):
+            simple = self._exact().write_simply(value)
+        if simple is not None and simple.needs_tags:
+            return _only_exact(simple.data)
         try:
             released = self._released_reply(value)
         except PayloadTooLarge:
             raise
         except InvalidRequest:
             try:
-                data = self._exact().write(value).data
+                data = (simple or self._exact().write_carefully(value)).data
             except InvalidRequest as error:
                 raise self._misfit(value, str(error)) from None
-            return Encoded(limited("reply", data), {CLASS_HEADER: _ONLY_EXACT, EXACT_HEADER: ""})
+            return _only_exact(data)
         # The exact form is JSON with type tags. If the reply can't be written in that form, the caller gets the ordinary JSON, which may
         # change the types of values, with a warning.
         with contextlib.suppress(InvalidRequest):
-            data = self._exact().write(value, outlasts_code=False).data
+            data = (simple or self._exact().write_carefully(value, outlasts_code=False)).data
             if data != released.data or self._exact().uses_defaults:  # The exact form travels in a header, which callers of 0.6.0 ignore.
                 exact = "" if data == released.data else limited("reply", data).decode()
                 return Encoded(released.data, (released.headers or {}) | {EXACT_HEADER: exact})
         return released
+
+    def encode_result(self, value: object) -> Encoded:
+        """Like `encode_reply`, but in only one form, since a step's reader knows its types."""
+        reply = self.encode_reply(value)
+        exact = (reply.headers or {}).get(EXACT_HEADER)
+        return _only_exact(exact.encode()) if exact else reply
 
     def _misfit(self, value: object, problem: str) -> InvalidRequest:
         what = f"{self._method} returned a {type(value).__name__}"

@@ -92,7 +92,7 @@ class StateCodec:
         memory = memory or StateMemory()
         if memory.snapshot is not None and memory.snapshot.matches(state):
             return memory.data, state
-        memory.data, state, memory.snapshot = self._exact.write(state, before=memory.snapshot, room=room)
+        memory.data, state, memory.snapshot, _ = self._exact.write(state, before=memory.snapshot, room=room)
         return memory.data, state
 
     @cached_property

@@ -22,7 +22,7 @@ class TaskStepCodec:
         self._function = function
 
     def encode_result(self, value: object) -> bytes:
-        data = msgspec.msgpack.encode(Output("reply", "", *results_of(self._function, ..., self._name).encode_reply(value)))
+        data = msgspec.msgpack.encode(Output("reply", "", *results_of(self._function, ..., self._name).encode_result(value)))
         if len(data) > MAX_ARGUMENTS:
             raise PayloadTooLarge(f"it has {len(data):,} bytes, and the limit is {MAX_ARGUMENTS:,}; store it elsewhere, and return its id")
         return data

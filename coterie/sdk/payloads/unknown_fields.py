@@ -12,13 +12,14 @@ import json
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import lru_cache
-from itertools import repeat
+from itertools import chain, repeat
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from coterie.sdk.payloads.exact import tags
 from coterie.sdk.payloads.exact.tag_reader import TagReader
+from coterie.sdk.payloads.reading import _array, _object
 from coterie.sdk.payloads.shapes import ANY, Shape, has_fields, is_model, is_struct, is_typed_dict
 from coterie.sdk.payloads.writing import write
 from coterie.transport.interruptions import ignoring_errors, raise_if_interrupted
@@ -63,6 +64,8 @@ def dropped_fields(shape: Shape, data: bytes, value: object) -> Collection[Dropp
     if again == data:
         return ()
     with contextlib.suppress(msgspec.DecodeError, ValueError, RecursionError):
+        if tags.is_tagged(data):
+            return set(_search(shape, _where_different(data, again)))
         # The bytes may differ although the JSON is equal, for example after 0 has become 0.0.
         if msgspec.json.decode(again) == msgspec.json.decode(data):
             return ()
@@ -74,6 +77,28 @@ def dropped_fields(shape: Shape, data: bytes, value: object) -> Collection[Dropp
     except ValueError, RecursionError:  # The data may be invalid JSON, because a reader doesn't check the parts that it skips.
         found = {Dropped(type(value), OTHER)}
     return found
+
+
+def _where_different(data: bytes, again: bytes) -> object:
+    """Decode JSON, but leave the items raw that `again` has too, so no search enters them."""
+    data = data.lstrip()
+    start = data[:1]
+    if start == b"[" and again[:1] == start:
+        pairs = zip(_array(data), chain(_array(again), repeat(b"")), strict=False)
+        return [
+            part if part == other or _is_reordered(part, other) else _where_different(bytes(part), bytes(other)) for part, other in pairs
+        ]
+    if start == b"{" and again[:1] == start:
+        others = _object(again)
+        return {
+            key: part if key != tags.CLASS and part == others.get(key) else _where_different(bytes(part), bytes(others.get(key, b"")))
+            for key, part in _object(data).items()
+        }
+    return json.loads(data)
+
+
+def _is_reordered(part: msgspec.Raw, other: msgspec.Raw | bytes) -> bool:
+    return len(part) == len(other) and bool(msgspec.json.decode(part) == msgspec.json.decode(other))
 
 
 def _name(cls: type, field: str) -> str:

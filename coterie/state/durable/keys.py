@@ -331,11 +331,7 @@ class Keys:
         has_mail = head.waiting > 0
         if has_mail and self._clock.format >= FORMAT_14 and (begins_wait or (waiting is not None and commit.ending != "retry")):
             head.waited_until = self._clock.time
-        is_lingering = waiting is not None and not waiting.ids
-        if commit.handled:
-            self.grants.lingering.pop(commit.key, None)
-        elif is_lingering or commit.key in self.grants.lingering:
-            self.grants.lingering[commit.key] = is_lingering
+        self._note_lingering(commit, is_lingering=waiting is not None and not waiting.ids)
         # An empty mailbox ends the grant too, because the key's head may then be removed, and a grant must not outlast it.
         if commit.ending or not has_mail:
             self._end(worker, head, commit, is_away=waiting is not None)
@@ -357,6 +353,12 @@ class Keys:
         # pause is skipped, since the next grant has no `cancelled_at`.
         if grant.cancelled_at:
             self._spare_pause(caller)
+
+    def _note_lingering(self, commit: KeyCommit, is_lingering: bool) -> None:
+        if commit.handled:
+            self.grants.lingering.pop(commit.key, None)
+        elif is_lingering or commit.key in self.grants.lingering:
+            self.grants.lingering[commit.key] = is_lingering
 
     def _retries_wait(self, head: Head, commit: KeyCommit) -> bool:
         """Return whether a commit counts a failure of a strict call that keeps running."""

@@ -18,9 +18,8 @@ from coterie.sdk import payloads
 from coterie.sdk.payloads.exact.containers import has_defaults
 from coterie.sdk.payloads.exact.defaults import omits_defaults, warn_of_shared_attributes
 from coterie.sdk.payloads.exact.differences import Differences, Snapshot, Written
-from coterie.sdk.payloads.exact.simple import SimpleWriter
+from coterie.sdk.payloads.exact.simple import SimpleWriter, write_tagged
 from coterie.sdk.payloads.exact.tag_reader import TagReader, check_readable
-from coterie.sdk.payloads.exact.tag_writer import TagWriter
 from coterie.sdk.payloads.exact.tags import CLASS, count, is_tagged, lookalikes, lost_paths
 from coterie.sdk.payloads.exact.untagged import untagged_reader, untagged_writer
 from coterie.sdk.payloads.reading import explain
@@ -128,7 +127,7 @@ class ExactCodec:
         return payloads.encode(value)
 
     def _with_tags(self, value: object, keeps_tags: bool = False) -> bytes:
-        data = TagWriter(keeps_tags).write(value, self.shape)
+        data = write_tagged(value, self.shape, keeps_tags)
         return marked(data) if self._is_state else data
 
     def untagged(self, value: object) -> bytes:
@@ -157,10 +156,17 @@ class ExactCodec:
             before: The snapshot of an earlier version of the value.
             room: The bytes that this value may have, if those are more than the limit.
         """
-        room = room or self._limit
+        return self.write_simply(value, before, room) or self.write_carefully(value, outlasts_code, room)
+
+    def write_simply(self, value: object, before: Snapshot | None = None, room: int = 0) -> Written | None:
+        """The first half of `write`. Returns None if the value must be read back."""
         simple = self._if_simple(value, before)
-        if simple is not None and len(simple.data) <= room:  # A value that is too large may still fit without its tags.
-            return simple
+        # A value that is too large may still fit without its tags.
+        return simple if simple is not None and len(simple.data) <= (room or self._limit) else None
+
+    def write_carefully(self, value: object, outlasts_code: bool = True, room: int = 0) -> Written:
+        """The second half of `write`."""
+        room = room or self._limit
         written = self._best(value, outlasts_code, room)
         if written.differences.unset:
             for instance, name in written.differences.unset:

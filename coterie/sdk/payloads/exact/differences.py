@@ -78,11 +78,13 @@ class Written(NamedTuple):
     Attributes:
         value: The value, or a copy if it has one object in two places, since a reader gets two.
         snapshot: While a state matches it, `data` stays its JSON.
+        needs_tags: Whether the value is known not to come back equal without its tags.
     """
 
     data: bytes
     value: object
     snapshot: Snapshot | None
+    needs_tags: bool = False
 
 
 class Differences:
@@ -116,6 +118,14 @@ class Differences:
 
     def snapshot(self) -> Snapshot | None:
         return None if self._is_opaque else Snapshot(self._value, self._instances, self._containers, self._dicts, {})
+
+    def add_holders(self, instances: list[object], lists: list[Collection[object]], dicts: list[Collection[object]]) -> bool:
+        """Add the parts that can change. Returns False if a snapshot could miss a change."""
+        are_dicts = set(map(id, self._dicts))
+        instances += self._instances
+        lists += [each for each in self._containers if id(each) not in are_dicts]
+        dicts += self._dicts
+        return not self._is_opaque
 
     def _column(self, values: Column, copies: Column, path: str) -> None:
         classes = set(map(type, values))

@@ -7,42 +7,46 @@ from __future__ import annotations
 
 import datetime as dt
 from collections.abc import Callable, Collection
+from functools import lru_cache
 from types import MemberDescriptorType
 from typing import Any, Final, Union
 from zoneinfo import ZoneInfo
 
+import attrs
 import msgspec
 
 from coterie.proto.tagged_json import marked
 from coterie.sdk.payloads.exact import tags
 from coterie.sdk.payloads.exact.containers import has_defaults
 from coterie.sdk.payloads.exact.defaults import omits_defaults
-from coterie.sdk.payloads.exact.differences import Snapshot, Written, fields_of, is_fixed_offset
-from coterie.sdk.payloads.exact.tag_writer import zone_of
+from coterie.sdk.payloads.exact.differences import Differences, Snapshot, Written, fields_of, is_fixed_offset
+from coterie.sdk.payloads.exact.tag_reader import TagReader
+from coterie.sdk.payloads.exact.tag_writer import TagWriter, zone_of
 from coterie.sdk.payloads.exact.untagged import untagged_writer
-from coterie.sdk.payloads.shapes import Shape, is_pydantic, is_struct
-from coterie.sdk.payloads.shortcuts import _SHALLOW, JSON_LEAVES, _NoShortcut, _Source
-from coterie.sdk.payloads.writing import may_have_long_number, write
+from coterie.sdk.payloads.shapes import Shape, has_fields, is_pydantic, is_struct
+from coterie.sdk.payloads.shortcuts import _SHALLOW, JSON_LEAVES, _compares_all, _NoShortcut, _Source
+from coterie.sdk.payloads.writing import fixed_fields, may_have_long_number, write, writer
+from coterie.transport.interruptions import raise_if_interrupted
 
 _WORTH_A_SNAPSHOT: Final = 512  # Below this many bytes, writing a state again costs about as much as taking and checking a snapshot.
 
 Containers = list[Collection[object]]
 Times = dict[int, object]  # `Times` maps the `id` of each datetime that needs a tag to its tagged JSON.
+Subclassed = list[tuple[Shape, object]]  # Each instance of a subclass, with the type that its place declares.
 
 
 class SimpleWriter:
     """The writer of one type. Any thread may use it."""
 
     def __init__(self, shape: Shape, is_state: bool) -> None:
+        self._shape = shape
         self._is_state = is_state
         self._untagged = untagged_writer(shape)
         self._omits_defaults = is_state and any(omits_defaults(each.cls) for each in shape.walk())
         self._hides_parts = any(fields.hides_parts for each in shape.walk() if (fields := fields_of(each.cls)))
-        source = _ExactSource(for_pydantic=any(is_pydantic(each.cls) for each in shape.walk()))
-        source.names["is_json"] = _is_json
-        test = "False" if has_defaults(shape) else source.test(shape, "value")
-        self._test: Callable[..., bool] = eval(f"lambda value, instances, slotted, lists, dicts, moments: {test}", source.names)
-        self._spell: Callable[[object, Times], object] = eval(f"lambda value, times: {source.spelled(shape, 'value')}", source.names)
+        source = _ExactSource(shape)
+        self._test = source.compiled_test()
+        self._spell = source.compiled_spelling()
 
     def write(self, value: object, before: Snapshot | None) -> Written | None:
         """Return None, or raise any error, if the value needs the full comparison."""
@@ -51,25 +55,78 @@ class SimpleWriter:
         lists: Containers = []  # This list collects sets too.
         dicts: Containers = []
         moments: list[dt.datetime] = []
-        if not self._test(value, instances, slotted, lists, dicts, moments):
+        subclassed: Subclassed = []
+        if not self._test(value, instances, slotted, lists, dicts, moments, subclassed):
             return None
+        expected_tags = 0
+        hides_parts = self._hides_parts
+        if subclassed:
+            # No code of the classes around these parts runs, so only the parts themselves are read back.
+            parts = [write_tagged(part, shape) for shape, part in subclassed]
+            reader = TagReader()
+            copies = [reader.read(shape, None, data) for (shape, _), data in zip(subclassed, parts, strict=True)]
+            found = Differences([part for _, part in subclassed], copies, "")
+            if found.loss or found.conversions or found.unset or found.has_shared_parts:
+                return None
+            expected_tags = sum(map(tags.count, parts))
+            hides_parts |= not found.add_holders(slotted, lists, dicts)
         holders = [*slotted, *lists, *dicts]
         if len(set(map(id, holders))) < len(holders):  # One object appears in two places of the value.
             return None
         times = _tagged_times(moments, before.times if before else {}) if moments else {}
-        if not times and not self._omits_defaults:
+        if not (times or subclassed or self._omits_defaults):
             data = self._untagged(value)
             has_foreign_tags = tags.is_tagged(data)
-        elif self._is_state:
-            data = marked(write(self._spell(value, times)))
-            has_foreign_tags = tags.count(data) != sum(map(times.__contains__, map(id, moments)))
         else:
-            return None
+            # The ids of asks hash the JSON of arguments, so that must stay as `TagWriter` writes it.
+            data = write(self._spell(value, times)) if self._is_state and not subclassed else write_tagged(value, self._shape)
+            data = marked(data) if self._is_state else data
+            has_foreign_tags = tags.count(data) != expected_tags + sum(map(times.__contains__, map(id, moments)))
         if has_foreign_tags or may_have_long_number(data):
             return None
-        if not self._is_state or self._hides_parts or len(data) < _WORTH_A_SNAPSHOT:
-            return Written(data, value, None)
+        if not self._is_state or hides_parts or len(data) < _WORTH_A_SNAPSHOT:
+            return Written(data, value, None, any(_differs_from_base(*each) for each in subclassed) if subclassed else False)
         return Written(data, value, Snapshot(value, instances + slotted, lists + dicts, dicts, times))
+
+
+def _differs_from_base(base: Shape, part: object) -> bool:
+    return not isinstance(part, tuple) and _compares_all(base.cls) and _compares_all(type(part))
+
+
+def write_tagged(value: object, shape: Shape, keeps_tags: bool = False) -> bytes:
+    """Write what `TagWriter` writes, but visit only the items that may need a tag."""
+    return TagWriter(keeps_tags, _whole_writer).write(value, shape)
+
+
+@lru_cache(maxsize=4096)
+def _whole_writer(shape: Shape) -> Callable[[object], msgspec.Raw | None]:
+    classes = [each.cls for each in shape.walk()]
+    # `TagWriter` writes all fields of these classes, by their names.
+    if any(omits_defaults(cls) or fixed_fields(cls) or (is_struct(cls) and cls.__struct_config__.array_like) for cls in classes):
+        return lambda part: None
+    # msgspec sorts the fields of attrs, so they are spelled out. A model beside them would then get the floats of msgspec.
+    has_attrs = any(map(attrs.has, classes))
+    if has_attrs and any(map(is_pydantic, classes)):
+        return lambda part: None
+    source = _ExactSource(shape)
+    test = source.compiled_test()
+    spell = source.compiled_spelling()
+    write_part = (lambda part: write(spell(part, {}))) if has_attrs else writer(shape.cls)
+
+    def write_whole(part: object) -> msgspec.Raw | None:
+        ignored: list[object] = []
+        moments: list[dt.datetime] = []
+        subclassed: Subclassed = []
+        try:
+            is_simple = test(part, ignored, ignored, ignored, ignored, moments, subclassed)
+            may_need_tag = subclassed or (moments and any(zone_of(each) is not None for each in moments))
+            if is_simple and not may_need_tag and not tags.is_tagged(data := write_part(part)):
+                return msgspec.Raw(data)
+        except Exception as error:  # noqa: BLE001 - `TagWriter` names the cause.
+            raise_if_interrupted(error)
+        return None
+
+    return write_whole
 
 
 def _tagged_times(moments: list[dt.datetime], known: Times) -> Times:
@@ -110,8 +167,24 @@ def _is_json(value: Any, lists: Containers, dicts: Containers, depth: int = _SHA
 class _ExactSource(_Source):
     """Accepts no conversion and no attribute that is no field.
 
-    Its test collects the parts that can change, and the times that may need a tag. `append` returns None, so `not` makes it true.
+    Its test collects the parts that can change, the times that may need a tag, and the instances of subclasses.
+    `append` returns None, so `not` makes it true.
     """
+
+    def __init__(self, shape: Shape) -> None:
+        super().__init__(for_pydantic=any(is_pydantic(each.cls) for each in shape.walk()))
+        self._shape = shape
+        self.names["is_json"] = _is_json
+
+    def compiled_test(self) -> Callable[..., bool]:
+        test = "False" if has_defaults(self._shape) else self.test(self._shape, "value")
+        compiled: Callable[..., bool] = eval(f"lambda value, instances, slotted, lists, dicts, moments, subclassed: {test}", self.names)
+        return compiled
+
+    def compiled_spelling(self) -> Callable[[object, Times], object]:
+        """Call it after `compiled_test`."""
+        compiled: Callable[[object, Times], object] = eval(f"lambda value, times: {self.spelled(self._shape, 'value')}", self.names)
+        return compiled
 
     def _test(self, shape: Shape, value: str) -> str:
         if shape.cls is float:
@@ -119,7 +192,13 @@ class _ExactSource(_Source):
         if shape.cls is dt.datetime:
             needs_no_tag = f"({value}.tzinfo is None or {value}.tzinfo is UTC) and not {value}.fold"
             return f"type({value}) is {self._name(dt.datetime)} and ({needs_no_tag} or not moments.append({value}))"
-        return super()._test(shape, value)
+        test = super()._test(shape, value)
+        if not has_fields(shape.cls):
+            return test
+        cls = self._name(shape.cls)
+        return (
+            f"{test} or type({value}) is not {cls} and isinstance({value}, {cls}) and not subclassed.append(({self._name(shape)}, {value}))"
+        )
 
     def _plain(self, value: str) -> str:
         return f"is_json({value}, lists, dicts)"
@@ -154,7 +233,7 @@ class _ExactSource(_Source):
         cls = shape.cls
         if shape not in self.accepted or cls in self._entered:
             return value
-        if not any(each.cls is dt.datetime or omits_defaults(each.cls) for each in shape.walk()):
+        if not any(each.cls is dt.datetime or omits_defaults(each.cls) or attrs.has(each.cls) for each in shape.walk()):
             return value
         if cls is dt.datetime:
             return f"times.get(id({value}), {value})"

@@ -10,7 +10,7 @@ import dataclasses
 import datetime as dt
 import inspect
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final, Union
 from zoneinfo import ZoneInfo
@@ -25,6 +25,7 @@ from coterie.sdk.payloads.exact.containers import (
     declared,
     defaults_of,
     expected,
+    has_defaults,
     holding,
     item_shapes,
     restore_field,
@@ -166,10 +167,13 @@ class TagReader:
         if issubclass(container.cls, dict):
             item = value_shape(member)
             inner = default and default.default_of_items(item)
-            items = {key: self._at("[...]", item, inner, part) for key, part in self._entries(member.arg(0), data)}
+            read = self._item_reader(item, inner)
+            items = {key: read(part) for key, part in self._entries(member.arg(0), data)}
+        elif not member.is_row:
+            items = list(map(self._item_reader(member.arg(0), None), _array(data)))
         else:
             parts = _array(data)
-            if member.is_row and len(parts) != len(member.args):
+            if len(parts) != len(member.args):
                 raise ValueError(f"Expected `array` of length {len(member.args)}, got {len(parts)}")
             items = [self._at("[...]", place, None, part) for part, place in zip(parts, item_shapes(member), strict=False)]
         for note in member.notes:
@@ -178,6 +182,22 @@ class TagReader:
             if len(items) < least or (most is not None and len(items) > most):
                 raise ValueError(f"a length of {len(items)} breaks the constraint of its annotation")
         return container.of(items)
+
+    def _item_reader(self, shape: Shape, default: Container | None) -> Callable[[msgspec.Raw], object]:
+        """Return a reader that is quick for the many items without a tag."""
+        carefully = partial(self._at, "[...]", shape, default)
+        if default is not None or has_defaults(shape) or (untagged := untagged_reader(shape)) is None:
+            return carefully
+
+        def read(part: msgspec.Raw) -> object:
+            try:
+                return carefully(part) if b"$" in (data := bytes(part)) else untagged(data)
+            except MISMATCH:
+                if b"$" in data:
+                    raise
+            return carefully(part)  # It knows more forms, and names the place.
+
+        return read
 
     def _entries(self, key: Shape, data: bytes) -> list[tuple[object, msgspec.Raw]]:
         if data[:1] == b"[" and key.cls is not object and (pairs := _pairs(data)):

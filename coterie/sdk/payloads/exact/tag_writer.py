@@ -42,16 +42,20 @@ from coterie.sdk.payloads.writing import AS_TEXT, _dump, write
 _SCALARS: Final = frozenset({str, int, bool, type(None)})
 _TEXT_KEYS: Final = (str, int, float, uuid.UUID, Decimal, dt.date, dt.time, dt.timedelta, enum.Enum, bytes, *AS_TEXT)
 
+Shortcut = Callable[[Shape], Callable[[object], msgspec.Raw | None]]
+
 
 class TagWriter:
     """Writes one value. Its methods return what `write` takes.
 
     Args:
         keeps_tags: The value may contain stored JSON, so a dict with `$coterie` has its tag already.
+        shortcut: Returns a function that writes a part of a type whole, or gives None if that part may need a tag.
     """
 
-    def __init__(self, keeps_tags: bool = False) -> None:
+    def __init__(self, keeps_tags: bool = False, shortcut: Shortcut | None = None) -> None:
         self._keeps_tags = keeps_tags
+        self._shortcut = shortcut
         self._models = 0  # This many pydantic models enclose the current part.
         self._tags = 0
 
@@ -201,15 +205,23 @@ class TagWriter:
     def _items(self, member: Shape, default: Container | None, value: Collection[object]) -> object:
         if isinstance(value, dict):
             return self._mapping(member, default, value)
+        if not member.is_row:
+            return self._each(member.arg(0), None, value)
         places = chain(item_shapes(member), repeat(ANY))
         return [self._at("[...]", place, None, part) for part, place in zip(value, places, strict=False)]
+
+    def _each(self, shape: Shape, default: Container | None, parts: Collection[object]) -> list[object]:
+        if self._shortcut is None or default is not None:
+            return [self._at("[...]", shape, default, part) for part in parts]
+        whole = self._shortcut(shape)
+        return [raw if (raw := whole(part)) is not None else self._at("[...]", shape, None, part) for part in parts]
 
     def _mapping(self, member: Shape, default: Container | None, value: Mapping[object, object]) -> object:
         """Return an object, or pairs if the declared keys have no form as text."""
         key_shape = member.arg(0)
         item = value_shape(member)
         inner = default and default.default_of_items(item)
-        parts = [self._at("[...]", item, inner, part) for part in value.values()]
+        parts = self._each(item, inner, value.values())
         if key_shape.cls is object or (len(key_shape.members) == 1 and all(map(_is_text_key, value))) or not value:
             return dict(zip(value, parts, strict=True))
         return [[self._at("[key]", key_shape, None, key), part] for key, part in zip(value, parts, strict=True)]
