@@ -1,21 +1,26 @@
 """A call that only waits leaves its process, unless it is likely to go on soon."""
 
 import math
+from itertools import pairwise
 from types import SimpleNamespace
 
 import pytest
 
 from coterie.durable.turns.asks import BranchWork
-from coterie.durable.turns.idling import ASK_PATIENCE, LONGEST_CHECK, PATIENCE, SHORT, STAY, Idling
+from coterie.durable.turns.idling import ASK_PATIENCE, LONGEST_CHECK, LONGEST_LINGER, MANY_WAITS, PATIENCE, SHORT, STAY, Idling
+from coterie.durable.turns.lingering import MAX_LINGERING, MAX_LINGERING_BYTES, Lingering
 from coterie.durable.turns.tracked_wait import TrackedPhase
+from coterie.state.durable.key_queries import HUNG
 from coterie.state.durable.resting_callees import Rest
 
 START = 64.0
 
 
-def wait(due_in=math.inf, is_paused=False, has_left=False, is_aside=False):
+def wait(due_in=math.inf, is_paused=False, has_left=False, is_aside=False, is_sleep=False):
     phase = TrackedPhase.PAUSED if is_paused else None
-    return SimpleNamespace(next_time=START + due_in, phase=phase, has_left=has_left, start=SimpleNamespace(is_aside=is_aside))
+    start = SimpleNamespace(is_aside=is_aside)
+    end = START + due_in
+    return SimpleNamespace(next_time=end, earliest_end=end if is_sleep else -math.inf, phase=phase, has_left=has_left, start=start)
 
 
 class Call:
@@ -35,7 +40,10 @@ class Call:
         self.is_suspended = False
         self.left_after = self.healthy_after = None
         self.checks = []
-        self.count = 1
+        self.count = self.size = 1
+        self.first_began_at = self.last_asked_at = START
+        self.notices = []
+        self.returns = 0
         self.idling = Idling(self, self, lambda: self.now)
         self.idling.begin(has_asks=callees is not None)
 
@@ -53,6 +61,15 @@ class Call:
 
     def note_waiting(self):
         self.healthy_after = self.healthy_after or round(self.now - START, 3)
+
+    def may_linger(self, size):
+        return not self.is_crowded
+
+    def note_lingering(self):
+        self.notices.append(self.now - START)
+
+    def note_return(self):
+        self.returns += 1
 
     def leave_to_wait(self):
         self.left_after = round(self.now - START, 3)
@@ -130,3 +147,58 @@ def test_an_answer_about_an_earlier_period_is_ignored(late):
     call.idling.begin(has_asks=True)
     asked[0](Rest.WAITING) if late == "read_callees" else call.idling.take_work(asked[0], BranchWork.NONE)
     assert (call.left_after, call.healthy_after, call.is_suspended) == (None, None, False)
+
+
+def with_many_waits(count=400, age=86_400, **facts):
+    call = Call(**facts)
+    call.count = count
+    call.first_began_at = call.last_asked_at = START - age
+    return call
+
+
+@pytest.mark.parametrize(
+    ("facts", "stay"),
+    [
+        ({"count": MANY_WAITS - 1}, PATIENCE),
+        ({}, 100),
+        ({"blocks": True}, 100),
+        ({"callees": Rest.WAITING}, 100),
+        ({"count": 20_000}, LONGEST_LINGER),
+        ({"age": 3}, 6),
+        ({"only_wait": wait(due_in=3600)}, 100),
+        ({"only_wait": wait(due_in=3600, is_sleep=True)}, SHORT),
+        ({"is_crowded": True}, PATIENCE),
+        ({"callees": Rest.FAILING, "blocks": True}, ASK_PATIENCE),
+    ],
+)
+def test_a_call_with_many_waits_lingers_for_a_limited_time(facts, stay):
+    assert with_many_waits(**facts).run(2 * LONGEST_LINGER).left_after == stay
+
+
+def test_a_call_that_lingers_never_looks_hung_and_leaves_once_it_is_unwanted():
+    call = with_many_waits().run(90)
+    assert max(later - earlier for earlier, later in pairwise([0, *call.notices, 90])) < HUNG
+    call.is_crowded = True
+    call.now = START + 90
+    call.idling.reconsider()
+    assert call.run(90).left_after == 90
+
+
+@pytest.mark.parametrize(("asks_again", "left_after"), [(False, 110), (True, None)])
+def test_a_call_that_lingers_reads_its_callees_again_only_after_a_new_ask(asks_again, left_after):
+    call = with_many_waits(callees=Rest.WAITING).run(10)
+    call.now = START + 10
+    call.idling.end()
+    call.callees = Rest.WORKING
+    call.last_asked_at = call.now if asks_again else START
+    call.idling.begin(has_asks=True)
+    assert (call.returns, call.run(200).left_after) == (1, left_after)
+
+
+def test_the_calls_that_linger_are_limited_in_number_and_bytes():
+    places = Lingering()
+    assert [places.admit(number, 1) for number in range(MAX_LINGERING + 1)] == [True] * MAX_LINGERING + [False]
+    assert places.admit(0, MAX_LINGERING_BYTES)
+    assert not places.admit(1, 1)
+    places.release(0)
+    assert places.admit(1, 1)

@@ -111,7 +111,7 @@ def _whole_writer(shape: Shape) -> Callable[[object], msgspec.Raw | None]:
     source = _ExactSource(shape)
     test = source.compiled_test()
     spell = source.compiled_spelling()
-    write_part = (lambda part: write(spell(part, {}))) if has_attrs else writer(shape.cls)
+    write_part: Callable[[object], bytes] = (lambda part: write(spell(part, {}))) if has_attrs else writer(shape.cls)
 
     def write_whole(part: object) -> msgspec.Raw | None:
         ignored: list[object] = []
