@@ -22,7 +22,7 @@ def book(number: int) -> None:
 
 class Child(AsyncClusterActor[None]):
     async def approve(self) -> None:
-        await self.node.wait_for("approval", bool)
+        await self.node.wait_for("approval", bool, timeout="3d")
 
 
 class Parent(AsyncClusterActor[None]):
@@ -45,7 +45,7 @@ class Inbox(ClusterActor[None]):
             self.node.step(f"prepare {number}", int)
         total = 0
         try:
-            while value := self.node.wait_for("value", int):
+            while value := self.node.wait_for("value", int, timeout="3d"):
                 total += value
                 self.node.show(total)
         except CallCancelled:
