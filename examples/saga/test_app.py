@@ -5,8 +5,8 @@ import pytest
 
 from coterie.testing import LocalActors, in_memory
 
-from . import bank, courier
-from .app import Balance, Order, Payment, cluster
+from . import bank, courier, manager
+from .app import Balance, Extension, Order, Payment, Progress, cluster
 
 
 @pytest.fixture
@@ -22,6 +22,7 @@ def place(actors: LocalActors, article: str = "book", cents: int = 1200, message
 def check(actors: LocalActors, status: str, balance: Balance) -> None:
     assert actors.published == [("outcomes", {"7": status})]
     assert actors.actor_named("payment", Payment, key=7).state() == balance
+    assert actors.actor_named("order", Order, key=7).shown(Progress).status == status
 
 
 def test_an_order_is_charged_once_and_shipped(actors: LocalActors) -> None:
@@ -69,6 +70,28 @@ def test_a_large_order_waits_for_the_manager(actors: LocalActors, approved: bool
 def test_a_large_order_is_refunded_after_three_days_without_an_answer(actors: LocalActors) -> None:
     place(actors, "ring", 90_000)
     actors.advance("3d")
+    check(actors, "refunded", Balance(charged=90_000, refunded=90_000))
+
+
+def test_each_extension_of_the_manager_counts_once(actors: LocalActors) -> None:
+    order = actors.actor_named("order", Order, key=7).using(message_id="place")
+    place(actors, "ring", 90_000)
+    for request in ("first", "second", "first"):
+        order.signal("approval", Extension(days=2), id=request)
+    actors.advance("6d")
+    assert order.shown(Progress) == Progress("awaiting approval")
+    actors.advance("1d")
+    check(actors, "refunded", Balance(charged=90_000, refunded=90_000))
+
+
+def test_a_customer_can_cancel_although_the_mail_has_failed(actors: LocalActors, monkeypatch: pytest.MonkeyPatch) -> None:
+    def request_approval(order: str, article: str, cents: int) -> None:
+        raise ConnectionError
+
+    monkeypatch.setattr(manager, "request_approval", request_approval)
+    place(actors, "ring", 90_000)
+    actors.advance("1h")
+    assert actors.actor_named("order", Order, key=7).cancel(message_id="place") == "requested"
     check(actors, "refunded", Balance(charged=90_000, refunded=90_000))
 
 
