@@ -35,6 +35,13 @@ def from_env(monkeypatch, tmp_path):
     return create
 
 
+def test_a_node_in_memory_has_no_directory_unless_one_is_named(from_env):
+    for config in (from_env({}, in_memory=True), from_env({"IN_MEMORY": "true"})):
+        assert (config.data_dir, config.in_memory, config.bootstrap, config.development) == ("", True, True, False)
+    assert from_env({"IN_MEMORY": "false"}).data_dir.endswith(".coterie")
+    assert from_env({}, in_memory=True, data_dir="/var/lib/shop").data_dir == "/var/lib/shop"
+
+
 def test_three_variables_make_a_replica_and_two_a_client(from_env):
     assert from_env(REPLICA) == Config(hosts="shop", secret=SECRET, data_dir="/var/lib/shop")
     assert not from_env(REPLICA).is_client
