@@ -197,6 +197,11 @@ class TellCollector:
         refusal, self._refusal = self._refusal, None
         return refusal
 
+    def raise_refusal(self) -> None:
+        """Raise the error of the earliest refusal. Call this once all has settled."""
+        if self._refusal is not None:
+            raise self._refusal.error
+
     def running_record(self) -> object:
         """Return a mark that differs for each attempt at each record."""
         return self._blocks, self._position()

@@ -14,6 +14,7 @@ import pytest
 from coterie import (
     AlreadyApplied,
     AsyncCluster,
+    AsyncClusterActor,
     Cluster,
     ClusterActor,
     DeadLetter,
@@ -340,6 +341,30 @@ def test_a_plain_class_replies_only_when_a_quorum_has_its_publishes(cluster, hos
     host("split", Splitter)
     cluster.actor_named("split").ask(1500)
     assert notes(cluster, "split sink") == [f"Order {number}" for number in range(1500)]
+
+
+class Exporter(ClusterActor[int]):
+    def __init__(self, ref):
+        super().__init__()
+        self.ref = ref
+
+    def export(self, size: int) -> None:
+        self.state = size
+        self.ref.tell(Publish("exports", bytes(size), message_id=f"export {size}"))
+
+
+class AsyncExporter(Exporter, AsyncClusterActor[int]):
+    pass
+
+
+@pytest.mark.parametrize("cls", [Exporter, AsyncExporter])
+def test_a_call_fails_with_a_publish_that_can_never_succeed(cluster, host, cls):
+    host(cls.__name__, cls, ref=cluster.ref)
+    exporter = cluster.actor_named(cls.__name__, cls)
+    exporter.ask(cls.export, 5)
+    with pytest.raises(HandlerFailed, match="PayloadTooLarge"):
+        exporter.ask(cls.export, 20 << 20)
+    assert exporter.state() == 5
 
 
 def test_bad_requests_name_their_cause(cluster):
