@@ -248,6 +248,10 @@ class Replay(Performer):
     def _is_loop_closing(self) -> bool:
         return False
 
+    @property
+    def runs_tasks(self) -> bool:
+        return True  # No step begins here, and a worker stores the inputs of a task in this form.
+
     def _send(self, sent: Sent) -> None:
         if self._instance is not None:
             self._instance.send(self._outputs(sent))

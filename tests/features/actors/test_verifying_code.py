@@ -76,6 +76,19 @@ class Parcel(AsyncClusterActor[None]):
         await asyncio.gather(self.node.sleep("rest", "1d"), self.node.wait_for("pickup", bool, timeout=None))
 
 
+@cluster.task(name="pay")
+def pay(cents: int) -> int:
+    return cents
+
+
+@cluster.actor(name="payout", each="key")
+class Payout(ClusterActor[None]):
+    def run(self) -> None:
+        assert self.node.step("deposit" if IS_NEW and self.key == "renamed" else "pay", pay, 5) == 5
+        self.node.step("receipt", pay, 0)
+        self.node.sleep("rest", "1d")
+
+
 @cluster.actor(name="till")
 class Till(ClusterActor[None]):
     def close(self) -> None:
@@ -114,6 +127,10 @@ class Shop:
             for city in ("Berlin", "Paris"):
                 parcel.signal("address", city, id=city)
         cluster.actor_named("till", old["Till"]).tell(old["Till"].close)
+        cluster.task(name="pay")(old["pay"])
+        cluster.actor(name="payout", each="key")(old["Payout"])
+        for key in ("same", "renamed"):
+            cluster.actor_named("payout", old["Payout"], key=key).tell(old["Payout"].run)
         wait_for_actors(cluster)
 
     def verify(self, *words, code):
@@ -148,6 +165,11 @@ def test_it_replays_the_branches_of_a_coroutine(shop):
     assert lines[0].startswith("renamed: send() would stop: PathChanged")
     assert lines[1:] == ["parcel: 1 would continue, 1 would stop, 0 not checked"]
     assert shop.cluster["n1"].count_actor_keys("parcel", labels={"code": "old"}) == 2
+
+
+def test_it_replays_steps_that_are_tasks(shop):
+    report = json.loads(shop.verify("payout", "shop:cluster", code=1).stdout)
+    assert (report["passed"], [each["key"] for each in report["stopped"]], report["unchecked"]) == (1, ["renamed"], [])
 
 
 def test_a_named_actor_that_would_continue_gives_the_exit_code_0(shop):
