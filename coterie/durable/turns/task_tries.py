@@ -112,6 +112,8 @@ class TaskWaits(RetriedWaits):
     def _take_ending(self, wait: Tracked, ending: TaskEnding | None, outcome: Output) -> None:
         if self._cancelling is wait:
             self._cancelling = None
+        assert isinstance(wait.start, StepStart)
+        wait.start.task = wait.start.task or None  # A plain function may have waited for the task of earlier code.
         text = outcome.data.decode(errors="replace") if ending else ""
         wait.is_refused = ending is TaskEnding.RAISED
         if ending is None:  # A success wins, and the next wait gets the cancel.

@@ -229,6 +229,8 @@ class Waits(OvertakenWaits):
             wait.failures = tries.failures
             wait.last_error = tries.error
         start = wait.start
+        if isinstance(start, StepStart) and start.task is None and start.entry_id in cursor.path.tasks:
+            start.task = b""  # A deploy has turned the task into a plain function, which runs only once that task has stopped.
         if isinstance(start, StepStart) and cursor.left.get(wait.id, math.inf) < math.inf:
             wait.postponed_until = cursor.left[wait.id]
         elif wait.id in cursor.left:

@@ -235,6 +235,7 @@ class StoredPath(msgspec.Struct, array_like=True):
     failures: list[bytes] = []  # The ids of the entries that refuse a cancel, unless they are in `lifted`.
     lifted: list[bytes] = []  # The latest `Notes.lifted`.
     is_requested: bool = False  # Whether a cancel has been accepted, even if a failure has overtaken it.
+    tasks: list[bytes] = []  # The ids of the steps whose tasks wait or run.
 
 
 class Notes(msgspec.Struct, array_like=True):

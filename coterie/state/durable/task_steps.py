@@ -59,6 +59,7 @@ class TaskSteps:
         self._waits = waits
         waits.on_task_stop = self._abandon
         waits.on_task_due = self._check
+        self._journals.has_task = lambda party, entry: self._find(party, Step(entry.id, "", 0, entry.label)) is not None
 
     def has_work(self, actor: str) -> bool:
         """Return whether a task of an actor's steps runs, or waits for a slot."""

@@ -346,3 +346,16 @@ def test_a_local_actor_runs_the_task_in_place(node):
 
     with LocalActor(Order) as order:
         assert order.ask(Order.run) == 42
+
+
+def test_a_cancel_waits_for_the_run_of_a_task_that_a_deploy_has_turned_into_a_function(world):
+    bank = Bank(world)
+    world.start(paying(bank))
+    answer = world.submit()
+    eventually(lambda: "ada" in bank.runs)
+    world.wait_until_left()
+    bank.pay = bank.pay.defined
+    world.address().cancel()
+    bank.wait_until_stopping("ada")
+    bank.may_end.set()
+    assert (answer.get(timeout=TIMEOUT), bank.log) == ("CallCancelled True", ["pay ada", "refund"])
