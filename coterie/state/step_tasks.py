@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from coterie.actors.errors import InvalidRequest
+from coterie.proto.command import UnknownCommand
+from coterie.state.codec import decode
 from coterie.state.durable.grants import Clock
-from coterie.state.tasks.commands import ChangeTasks
+from coterie.state.tasks.commands import ChangeTasks, Enqueue, modules_match
 from coterie.state.tasks.table import TaskTable
 
 
@@ -27,6 +30,17 @@ class StepTasks:
     def is_delayed(self, task_id: str) -> bool:
         return (task := self._table.records.find(task_id)) is not None and task.state == "delayed"
 
+    def has_moved(self, task_id: str, command: bytes) -> bool:
+        if (task := self._table.records.find(task_id)) is None or task.run is not None:
+            return False
+        try:
+            wanted = decode("enqueue", command)
+        except InvalidRequest, UnknownCommand:
+            return False
+        assert isinstance(wanted, Enqueue)
+        return wanted.task != task.name or not modules_match(wanted.module, task.module)
+
     def has_worker(self, task_id: str) -> bool | None:
-        task = self._table.records.find(task_id)
-        return None if task is None else task.run is not None or bool(self._table.queues[task.name].living)
+        if (task := self._table.records.find(task_id)) is None:
+            return None
+        return task.run is not None or any(modules_match(task.module, each.module) for each in self._table.queues[task.name].living)

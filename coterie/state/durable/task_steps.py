@@ -43,6 +43,9 @@ class Tasks(Protocol):
 
     def is_delayed(self, task_id: str) -> bool: ...
 
+    def has_moved(self, task_id: str, command: bytes) -> bool:
+        """Return whether a task waits for another function than a command names."""
+
     def has_worker(self, task_id: str) -> bool | None:
         """Return whether any process has the task's function. None: there is no task."""
 
@@ -71,8 +74,7 @@ class TaskSteps:
             return
         for step in repeated:  # A deploy may have turned the step's task into a plain function.
             if (wait := self._find(party, step)) is not None:
-                self._waits.close(party.actor, wait)
-                self.tasks.stop(_task_id(party.actor, wait))
+                self._drop(party.actor, wait)
             self._journals.forget_failed_try(party, journal_key(party.key, step.topic, step.seq), step.id)
         for each in notes.tasks:
             if self._journals.is_strict(party, each.step.topic, each.step.seq):
@@ -89,6 +91,9 @@ class TaskSteps:
         step = wanted.step
         row = journal_key(party.key, step.topic, step.seq)
         opened = self._find(party, step)
+        if opened is not None and wanted.command and self.tasks.has_moved(_task_id(party.actor, opened), wanted.command):
+            self._drop(party.actor, opened)
+            opened = None
         outcome = self._table.asks.outcome(party, step.id, b"")
         is_new = opened is None and (outcome is None or _is_outdated(outcome, wanted))
         if is_new or step.id in notes.inputs:
@@ -119,8 +124,12 @@ class TaskSteps:
         if journal is not None and journal.waits:  # The call's further work must still follow the end of the run.
             self._stop(actor, wait)
         else:
-            self._waits.close(actor, wait)
-            self.tasks.stop(_task_id(actor, wait))
+            self._drop(actor, wait)
+
+    def _drop(self, actor: str, wait: OpenWait) -> None:
+        """Stop a task, and give its step no outcome."""
+        self._waits.close(actor, wait)
+        self.tasks.stop(_task_id(actor, wait))
 
     def _check(self, actor: str, wait: OpenWait) -> None:
         """Look after the task of a wait that was due, and is not open."""
@@ -130,7 +139,7 @@ class TaskSteps:
             return
         now = self._clock.milliseconds
         self._waits.open(actor, wait._replace(due=now + min(max(now - wait.since, FIRST_CHECK), LONGEST_CHECK)))
-        if not has_worker:  # A deploy may have turned the task into a plain function, which only the call can find out.
+        if not has_worker:  # A deploy may have moved the task, or made it a plain function, which only the call can find out.
             self._journals.on_outcome(Party(actor, wait.key), wait.id)
 
     def task_ended(self, task: TaskRecord) -> None:

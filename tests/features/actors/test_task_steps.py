@@ -359,3 +359,22 @@ def test_a_cancel_waits_for_the_run_of_a_task_that_a_deploy_has_turned_into_a_fu
     bank.wait_until_stopping("ada")
     bank.may_end.set()
     assert (answer.get(timeout=TIMEOUT), bank.log) == ("CallCancelled True", ["pay ada", "refund"])
+
+
+@pytest.mark.parametrize("change", ["name", "module"])
+def test_a_call_replaces_its_waiting_task_once_a_deploy_has_moved_the_function(node, change):
+    world = World(node, is_async=False)
+
+    def pay() -> str:
+        return "paid"
+
+    pay.__name__ = pay.__qualname__ = f"moved_{change}"
+    functions = [Cluster(node_id="unused").task(pay)]
+    pay.__module__ = "elsewhere"
+    moved = node.task(name="renamed" if change == "name" else None)(pay)
+    world.start(lambda call: step(call, "pay", functions[-1], attempts=1))
+    answer = world.submit()
+    world.wait_until_left()
+    functions.append(moved)
+    assert answer.get(timeout=TIMEOUT) == "paid"
+    assert not any(each.waiting for each in node.status().tasks if each.name == functions[0].name)
