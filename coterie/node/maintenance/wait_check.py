@@ -79,7 +79,9 @@ class WaitCheck:
             has_other_time = wait.kind in TIMED_WAITS and due_of(entry) != wait.due
             if entry.size or has_other_time or (kind_of_wait(entry) or EventKind.STEP, entry.label) != (wait.kind, wait.name):
                 self._damage("an open wait contradicts its entry in the journal")
-        if (journal := self._rows.get(JOURNALS, row)) is not None and not (journal.waits and journal.key == wait.key):
+        journal = self._rows.get(JOURNALS, row)
+        # The run of a step's task may outlast its message.
+        if journal is not None and not ((journal.waits or wait.kind is EventKind.STEP) and journal.key == wait.key):
             self._damage("an open wait belongs to a message that no longer waits")
 
     def _check_signal(self, actor: bytes, signal: Signal) -> None:

@@ -120,8 +120,8 @@ class TaskSteps:
 
     def _abandon(self, actor: str, wait: OpenWait) -> None:
         """Stop the task of a step for which its call no longer waits."""
-        journal = self._journals.find(Party(actor, wait.key), wait.topic, wait.seq)
-        if journal is not None and journal.waits:  # The call's further work must still follow the end of the run.
+        # The call's further work must still follow the end of the run, and a requeue must not repeat a run that succeeds.
+        if self._journals.find(Party(actor, wait.key), wait.topic, wait.seq) is not None:
             self._stop(actor, wait)
         else:
             self._drop(actor, wait)

@@ -378,3 +378,25 @@ def test_a_call_replaces_its_waiting_task_once_a_deploy_has_moved_the_function(n
     functions.append(moved)
     assert answer.get(timeout=TIMEOUT) == "paid"
     assert not any(each.waiting for each in node.status().tasks if each.name == functions[0].name)
+
+
+def test_a_requeue_does_not_repeat_a_run_that_has_succeeded_after_the_skip(node):
+    world = World(node, is_async=False)
+    bank = Bank(world)
+
+    async def story(call):
+        await step(call, "pay", bank.pay, call.key)
+        await call.step("ship")
+
+    world.start(story)
+    world.send()
+    eventually(lambda: "ada" in bank.runs)
+    world.wait_until_left()
+    operator = node.actor_operator(world.name)
+    operator.skip(key="ada")
+    bank.wait_until_stopping("ada")
+    bank.may_end.set()
+    eventually(lambda: tasks_of(world) == (0, 0, 0) and world.status.dead_letters)
+    operator.requeue(key="ada")
+    eventually(lambda: world.done)
+    assert bank.log == ["pay ada"]
