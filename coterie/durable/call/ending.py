@@ -7,7 +7,9 @@ from typing import TYPE_CHECKING, Final
 
 from coterie.actors.deliberate import is_deliberate
 from coterie.actors.errors import CallCancelled, InvalidRequest, describe
+from coterie.actors.runtime import LightFuture
 from coterie.durable.call.branches import LEAD_PASSES, CallBranches
+from coterie.durable.turns.asks import TasksAwaited
 from coterie.durable.turns.wait_errors import CANCEL_LOSERS, describe_wait
 
 if TYPE_CHECKING:
@@ -38,6 +40,8 @@ async def finish(call: ActorCall, result: object) -> object:
             call.unawaited.check(has_raised=True)
         if call.branches is not None and not call.branches.has_tasks:  # Python would warn of the waits that the error has skipped.
             call.unawaited.close()
+        if call.has_stopped_task and is_deliberate(error):
+            await _await_stopped_tasks(call)
         raise
     call.unawaited.note_result(result)
     if call.branches is not None and call.branches.has_tasks:
@@ -45,7 +49,16 @@ async def finish(call: ActorCall, result: object) -> object:
     if call.unawaited.find(has_raised=False):
         await _settle()
     call.unawaited.check(has_raised=False)
+    if call.has_stopped_task:
+        await _await_stopped_tasks(call)
     return result
+
+
+async def _await_stopped_tasks(call: ActorCall) -> None:
+    assert call.report is not None
+    ended: LightFuture[None] = LightFuture()
+    call.report(TasksAwaited(ended))
+    await ended
 
 
 async def _settle(branches: CallBranches | None = None) -> None:

@@ -10,6 +10,7 @@ import math
 
 from coterie.actors.deliberate import is_deliberate
 from coterie.actors.errors import InvalidRequest, TaskFailed
+from coterie.actors.runtime import LightFuture
 from coterie.durable.encoding.failures import unstorable
 from coterie.durable.encoding.step_errors import decode_step_error
 from coterie.durable.turns.asks import StepStart, Wait, is_task
@@ -31,6 +32,7 @@ class TaskWaits(RetriedWaits):
         self._stopped: dict[Tracked, None] = {}  # The method has stopped these steps, but their tasks may still run.
         # The latest outcome of these steps says that their tasks have stopped. Asking again could make the call leave and return for ever.
         self._at_rest: set[Tracked] = set()
+        self._held_end: LightFuture[None] | None = None  # The call ends once this future is resolved.
 
     def _is_doomed(self, wait: Tracked) -> bool:
         """Return whether a failed `gather` cancels a wait as soon as nothing runs."""
@@ -85,6 +87,22 @@ class TaskWaits(RetriedWaits):
     def _forget_stopped(self) -> None:
         while self._stopped:
             self._move(self._stopped.popitem()[0], TrackedPhase.ENDED)
+        self._release_end()
+
+    def _hold_end(self, ended: LightFuture[None]) -> None:
+        """Resolve a future once no stopped step runs. A tell or a caller may be the undo."""
+        self._held_end = ended
+        if self._is_ending or not self._cursor.is_done:  # The attempt fails anyway.
+            self._forget_stopped()
+        elif self._turn.is_closing and self._stopped:
+            self.has_withheld_step = True
+        elif not self._await_stopped():
+            self._release_end()
+
+    def _release_end(self) -> None:
+        if self._held_end is not None and not self._stopped:
+            ended, self._held_end = self._held_end, None
+            ended.set(None)
 
     def answered(self, request: Wait, outcome: Output) -> None:
         wait = self._requests.get(request)
@@ -102,6 +120,7 @@ class TaskWaits(RetriedWaits):
         if wait in self._stopped:
             del self._stopped[wait]
             self._move(wait, TrackedPhase.ENDED)
+            self._release_end()
         elif is_counted:
             self._move(wait, TrackedPhase.HELD)
         else:

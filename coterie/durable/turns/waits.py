@@ -37,6 +37,7 @@ from coterie.durable.turns.asks import (
     SignalUsed,
     StepFailed,
     StepStart,
+    TasksAwaited,
     Uncancelled,
     Unwanted,
     Wait,
@@ -549,6 +550,8 @@ class Waits(OvertakenWaits):
             case MethodEnded():
                 self._has_method_ended = True
                 self._read_last_answers(event)
+            case TasksAwaited():
+                self._hold_end(event.ended)
             case SignalUsed() | SignalJudged():
                 self._note_fit(wait, event)
             case Inspected():

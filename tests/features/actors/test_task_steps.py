@@ -1,6 +1,7 @@
 """A step whose function is a task runs in the workers of that task, under the rules of steps."""
 
 import asyncio
+import contextlib
 import datetime
 import threading
 from collections import Counter
@@ -399,4 +400,27 @@ def test_a_requeue_does_not_repeat_a_run_that_has_succeeded_after_the_skip(node)
     eventually(lambda: tasks_of(world) == (0, 0, 0) and world.status.dead_letters)
     operator.requeue(key="ada")
     eventually(lambda: world.done)
+    assert bank.log == ["pay ada"]
+
+
+@pytest.mark.parametrize("passes_error_on", [False, True])
+def test_a_call_ends_only_after_the_run_of_a_step_that_it_has_cancelled(node, passes_error_on):
+    world = World(node, is_async=True)
+    bank = Bank(world)
+
+    async def story(call):
+        payment = asyncio.create_task(call.node.step("pay", bank.pay, "ada"))
+        await call.node.step("check", lambda: bool(eventually(lambda: "ada" in bank.runs)))
+        payment.cancel()
+        await asyncio.wait([payment])
+        if passes_error_on:
+            raise Declined
+
+    world.start(story)
+    answer = world.submit()
+    bank.wait_until_stopping("ada")
+    assert world.status.waiting == 1
+    bank.may_end.set()
+    with pytest.raises(HandlerFailed) if passes_error_on else contextlib.nullcontext():
+        answer.get(timeout=TIMEOUT)
     assert bank.log == ["pay ada"]
