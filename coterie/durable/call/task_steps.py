@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import inspect
 import sys
-from functools import partial
+from collections.abc import Callable
+from functools import partial, wraps
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -20,8 +22,13 @@ if TYPE_CHECKING:
     from coterie.taskqueue.tasks.task import AnyTask
 
 
-def prepare_step(keeper: Keeper, name: str, call: partial[Any], hint: object, attempt_timeout: float | None) -> tuple[partial[Any], bytes]:
+def prepare_step(
+    keeper: Keeper, name: str, call: partial[Any], hint: object, attempt_timeout: float | None, is_async: bool
+) -> tuple[partial[Any], bytes]:
     """Return a step's function, and its encoded `Enqueue` unless it runs in place.
+
+    Args:
+        is_async: Whether the method is a coroutine.
 
     Raises:
         TypeError, InvalidRequest, PayloadTooLarge, HookFailed: As in `Task.enqueue`.
@@ -45,11 +52,24 @@ def prepare_step(keeper: Keeper, name: str, call: partial[Any], hint: object, at
         command = command._replace(timeout=min(attempt_timeout, command.timeout or task.options.timeout or attempt_timeout))
     checks.check(command := command._replace(arguments=arguments))
     if not keeper.runs_tasks or task._eager() is not None:
-        return call, b""
+        needs_loop = not is_async and inspect.iscoroutinefunction(task.defined)
+        return (partial(_on_own_loop(task._origin), *using.first, *call.args, **call.keywords) if needs_loop else call), b""
     if (numbers := task._numbers()).numbering:
         keeper.check_numbers(numbers)
     # The inputs and the result are those of the plain function, so that a deploy may add or remove the decorator.
     return partial(task.defined, *using.first, *call.args, **call.keywords), codec.encode(command)[1]
+
+
+def _on_own_loop(task: AnyTask) -> Callable[..., object]:
+    """Return a plain function for an async task, which a worker would run for any class."""
+    with IMPORTING:
+        import asyncio
+
+    @wraps(task.defined)
+    def run(*args: object, **kwargs: object) -> object:
+        return asyncio.run(task(*args, **kwargs))
+
+    return run
 
 
 def _task_of(call: partial[Any]) -> AnyTask | None:

@@ -424,3 +424,17 @@ def test_a_call_ends_only_after_the_run_of_a_step_that_it_has_cancelled(node, pa
     with pytest.raises(HandlerFailed) if passes_error_on else contextlib.nullcontext():
         answer.get(timeout=TIMEOUT)
     assert bank.log == ["pay ada"]
+
+
+def test_a_local_actor_with_plain_methods_runs_an_async_task(node):
+    @node.task(name="halve")
+    async def halve(number: int) -> int:
+        await asyncio.sleep(0)
+        return number // 2 if current_run().name == "halve" else 0
+
+    class Order(ClusterActor[None]):
+        def run(self) -> int:
+            return self.node.step("halve", halve, 42)
+
+    with LocalActor(Order) as order:
+        assert order.ask(Order.run) == 21
