@@ -150,6 +150,8 @@ def key_view(document: Document) -> RenderableType:
 
 
 def _wait_fact(wait: Document) -> tuple[str, str]:
+    if wait["kind"] == "step":
+        return "waits for", f"the task of the step '{wait['name']}', since {format_time(wait['since'])}"
     times = f"since {format_time(wait['since'])}, until {_wait_end(wait)}"
     return ("sleeps in", f"'{wait['name']}', {times}") if wait["kind"] == "sleep" else ("waits for", f"signal '{wait['name']}', {times}")
 
@@ -163,7 +165,7 @@ def _wait_end(wait: Document) -> str:
 def waits_view(document: Document) -> RenderableType:
     """Format the answer of GET /actor-waits."""
     if not document["waits"]:
-        return Text("no call sleeps or waits for a signal")
+        return Text("no call sleeps, or waits for a signal or a task")
     table = new_table("key", "message", "method", "wait", "since", "until")
     lines: list[RenderableType] = []
     for each in document["waits"]:

@@ -575,7 +575,7 @@ def cancel(target: Target, name: str, key: str | None, message_id: str | None, m
 @target_options("15s")
 @OUTPUT
 def list_waits(target: Target, name: str, key: str | None, after: str | None, limit: int, output: str | None) -> None:
-    """List the calls that sleep or wait for a signal, with their times."""
+    """List the calls that sleep, or wait for a signal or a task."""
     from coterie.node.operations import actor_calls
 
     page = _run(target, name, actor_calls.waits(key, after, limit), "pages read")

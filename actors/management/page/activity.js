@@ -24,7 +24,7 @@ async function signalMessage(body) {
 }
 
 const signalButton = (actor, key, message, wait) => wait.kind === "wait_for" && message ? action("Signal", "signal-message", {actor, key, message, signal: wait.name}) : null
-const waitText = wait => [wait.kind === "sleep" ? "sleeps in " : "waits for the signal ", make("b", null, oneLine(wait.name))]
+const waitText = wait => [{sleep: "sleeps in ", step: "waits for the task of the step "}[wait.kind] ?? "waits for the signal ", make("b", null, oneLine(wait.name))]
 const waitTimes = ({since, until}, time) => joined([`since ${instant(since)} (${ago(Math.max(0, time - since))})`,
   until == null || until > 1e11 ? "without an end" : `until ${instant(until)} (in ${ago(Math.max(0, until - time))})`])
 
@@ -103,7 +103,7 @@ VIEWS.set("waits", {
       make("span", null, make("b", null, keyLink(actor, wait.key)), " ", code(oneLine(wait.method ?? "on_receive")), " ", waitText(wait)),
       make("span.actions", null, signalButton(actor, wait.key, wait.message, wait), wait.message && cancelButton(actor, wait.key, wait.message, wait.method)),
       make("small", null, waitTimes(wait, page.time)))
-    return [note(page.total ? `${plural(page.total, "wait is", "waits are")} open.` : "No call sleeps or waits for a signal."),
+    return [note(page.total ? `${plural(page.total, "wait is", "waits are")} open.` : "No call sleeps, or waits for a signal or a task."),
       contains ? note(`${number(found.length)} of ${plural(page.waits.length, "searched wait")} matched.`) : null,
       page.next || query.after ? make("p.warn", null, `The search and the order cover only ${number(page.waits.length)} of them.`) : null,
       make("ul.cards", {"data-id": "waits"}, found.slice(from, from + PAGE).map(card)),

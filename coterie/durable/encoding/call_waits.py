@@ -29,6 +29,7 @@ class CallWait:
 
 
 def call_wait_of(wait: ShownWait) -> CallWait:
+    assert wait.kind != "step"
     return CallWait(wait.kind, wait.name, _moment(wait.since), None if wait.until is None else _moment(wait.until))
 
 

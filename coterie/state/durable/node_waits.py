@@ -7,7 +7,7 @@ A timeout counts only after `Schedule.held_until`, because the disks may have re
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from typing import Final, NamedTuple, Protocol
 
 import msgspec
@@ -121,9 +121,9 @@ class NodeWaits(dict[str, Table[OpenWait]]):
 
     # -- reads ------------------------------------------------------------------------------------------------------------------
 
-    def of(self, party: Party) -> Iterator[OpenWait]:
-        """Yield the open sleeps and waits for signals of a key or a named actor."""
-        return (each for each in self._with_prefix(party.actor, text_key(party.key)) if each.kind in TIMED_WAITS)
+    def of(self, party: Party, kinds: Container[EventKind] = TIMED_WAITS) -> Iterator[OpenWait]:
+        """Yield the open waits of a key or a named actor, by default the timed ones."""
+        return (each for each in self._with_prefix(party.actor, text_key(party.key)) if each.kind in kinds)
 
     def may_await_signal(self, actor: str, wait: OpenWait) -> bool:
         """Return whether a wait is a `wait_for`, or a sleep that may race against one."""

@@ -36,6 +36,7 @@ QUERIES: Final = (PAGE, OF_MESSAGE, CAUSE)
 MAX_WAITS: Final = 1000  # One read visits at most this many waits.
 MAX_SHOWN: Final = 20  # The description of a key or a call has at most this many waits.
 MESSAGE_BYTES: Final = 4 << 20  # A page ends once the messages that it has read have this many bytes.
+_SHOWN: Final = (*TIMED_WAITS, EventKind.STEP)  # Operators see the open waits of these kinds.
 
 
 class WaitQuery(NamedTuple):
@@ -47,11 +48,11 @@ class WaitQuery(NamedTuple):
 
 
 class ShownWait(msgspec.Struct, array_like=True):
-    """An open sleep or wait for a signal. Times are Unix seconds."""
+    """An open sleep, wait for a signal, or step with a task. Times are Unix seconds."""
 
     actor: str
     key: str
-    kind: Literal["sleep", "wait_for"]
+    kind: Literal["sleep", "wait_for", "step"]  # Only `PAGE` and `some_waits` have steps.
     name: str
     since: float
     until: float | None
@@ -89,7 +90,7 @@ def answer(table: ActorTable, op: str, data: bytes) -> WaitPage:
 
 def some_waits(table: ActorTable, party: Party) -> list[ShownWait]:
     """Return up to `MAX_SHOWN` waits of a key or a named actor."""
-    return _oldest_first(party.actor, islice(_of_party(table, party), MAX_SHOWN))
+    return _oldest_first(party.actor, islice(chain(_with_unfit_values(table, party), table.waits.of(party, _SHOWN)), MAX_SHOWN))
 
 
 def _of_party(table: ActorTable, party: Party) -> Iterator[OpenWait]:
@@ -125,7 +126,7 @@ def _page(table: ActorTable, query: WaitQuery) -> WaitPage:
             page.next = last
             break
         last = row
-        if wait.kind not in TIMED_WAITS:
+        if wait.kind not in _SHOWN:
             continue
         page.waits.append(shown := _shown(query.actor, wait))
         first = table.first_mail(Party(query.actor, wait.key))
@@ -141,5 +142,7 @@ def _oldest_first(actor: str, waits: Iterable[OpenWait]) -> list[ShownWait]:
 
 
 def _shown(actor: str, wait: OpenWait) -> ShownWait:
+    if wait.kind is EventKind.STEP:  # Its due time is only that of the node's next check.
+        return ShownWait(actor, wait.key, "step", wait.name, wait.since / 1000, None)
     kind: Literal["sleep", "wait_for"] = "sleep" if wait.kind is EventKind.SLEEP else "wait_for"
     return ShownWait(actor, wait.key, kind, wait.name, wait.since / 1000, wait.due / 1000 if wait.due else None)

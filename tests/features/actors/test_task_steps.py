@@ -438,3 +438,18 @@ def test_a_local_actor_with_plain_methods_runs_an_async_task(node):
 
     with LocalActor(Order) as order:
         assert order.ask(Order.run) == 21
+
+
+def test_an_operator_sees_the_step_that_waits_for_a_task(node):
+    world = World(node, is_async=False)
+    bank = Bank(world)
+    world.start(paying(bank))
+    answer = world.submit()
+    world.wait_until_left()
+    operator = node.actor_operator(world.name)
+    page = operator.waits()
+    assert [(each["key"], each["kind"], each["name"], each["until"]) for each in page["waits"]] == [("ada", "step", "pay", None)]
+    assert [(each["kind"], each["name"]) for each in operator.show(key="ada")["waits"]] == [("step", "pay")]
+    assert world.address().waiting_for() == []
+    bank.may_end.set()
+    answer.get(timeout=TIMEOUT)
