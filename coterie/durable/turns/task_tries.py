@@ -38,6 +38,11 @@ class TaskWaits(RetriedWaits):
         """Return whether a failed `gather` cancels a wait as soon as nothing runs."""
         raise NotImplementedError
 
+    def _note_earlier_task(self, wait: Tracked) -> None:
+        """Let a plain function, which was a task before a deploy, first stop that task."""
+        if isinstance(wait.start, StepStart) and wait.start.task is None and wait.start.entry_id in self._cursor.path.tasks:
+            wait.start.task = b""
+
     def _send_try(self, wait: Tracked, stops: bool) -> None:
         """Ask for the outcome of the current try. With `stops`, no task starts for it."""
         assert isinstance(wait.start, StepStart)

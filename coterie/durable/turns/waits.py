@@ -230,8 +230,7 @@ class Waits(OvertakenWaits):
             wait.failures = tries.failures
             wait.last_error = tries.error
         start = wait.start
-        if isinstance(start, StepStart) and start.task is None and start.entry_id in cursor.path.tasks:
-            start.task = b""  # A deploy has turned the task into a plain function, which runs only once that task has stopped.
+        self._note_earlier_task(wait)
         if isinstance(start, StepStart) and cursor.left.get(wait.id, math.inf) < math.inf:
             wait.postponed_until = cursor.left[wait.id]
         elif wait.id in cursor.left:
@@ -547,11 +546,8 @@ class Waits(OvertakenWaits):
                 self._gather = FailedGather(self._cursor, event.cancel)
             case OrphansCancelled():
                 self._gather = None
-            case MethodEnded():
-                self._has_method_ended = True
-                self._read_last_answers(event)
-            case TasksAwaited():
-                self._hold_end(event.ended)
+            case MethodEnded() | TasksAwaited():
+                self._note_method_end(event)
             case SignalUsed() | SignalJudged():
                 self._note_fit(wait, event)
             case Inspected():
@@ -570,6 +566,13 @@ class Waits(OvertakenWaits):
         # Another value may replace this one until the node has this note. So only the next attempt knows which one counts.
         self._turn.batch().notes().fits.append(fit)
         self._end_for_replay()
+
+    def _note_method_end(self, event: MethodEnded | TasksAwaited) -> None:
+        if isinstance(event, TasksAwaited):
+            self._hold_end(event.ended)
+        else:
+            self._has_method_ended = True
+            self._read_last_answers(event)
 
     def _read_last_answers(self, event: MethodEnded) -> None:
         """Find out whether the open asks are refused too, if a letter depends on that."""
