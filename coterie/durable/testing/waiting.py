@@ -26,6 +26,7 @@ from coterie.transport.interruptions import ignoring_errors
 
 POLL_INTERVAL: Final = 0.005  # The first pause between two polls of the node lasts this many seconds.
 LONGEST_POLL_INTERVAL: Final = 0.1
+CLOCK_TICK: Final = 0.002  # `advance` lets so many seconds pass after each due time, since the time of a command is cut to milliseconds.
 SQLITE_IN_MEMORY: Final = (
     "threads can't wait for each other in a SQLite database in memory; in Django's DATABASES, give it "
     '"TEST": {"NAME": "test.sqlite3"} and "OPTIONS": {"transaction_mode": "IMMEDIATE"}'
@@ -109,6 +110,7 @@ class ActorWaiter:
                     "advance by less, or raise timeout=…"
                 )
             clock.actors_ahead = max(clock.actors_ahead, ahead)
+            time.sleep(CLOCK_TICK)
             self._link.ask(request(FireTimers()))
             self.wait()
         clock.actors_ahead = end
