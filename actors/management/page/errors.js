@@ -1,9 +1,14 @@
 // Groups stuck keys, calls and letters by their error's class and step, since the texts often differ by an id.
 
 const causeOf = reason => reason.match(/^[A-Za-z_]\w*(?=:|$)/)?.[0] ?? reason
-const faultText = ({cause, step}) => `${oneLine(cause)}${step ? ` in the step ${oneLine(step)}` : ""}`
+const faultText = ({cause, step, steps}) => `${oneLine(cause)}${steps ? ` in ${number(steps)} steps, such as ${oneLine(step)}` : step ? ` in the step ${oneLine(step)}` : ""}`
 const largestFirst = groups => [...groups].sort((a, b) => b.count - a.count)
 const errorCounts = new Map()
+const MOST_STEPS = 3
+
+// The name of a step may contain an id or a round, which would split an outage into single keys. So many steps with one cause count together.
+const joinSteps = groups => [...Map.groupBy(largestFirst(groups), group => JSON.stringify([group.cause, !group.step])).values()].flatMap(same => same.length <= MOST_STEPS ? same
+  : {...same[0], steps: same.length, count: total(same, "count"), keys: same.slice(0, LISTED).flatMap(group => group.keys).slice(0, LISTED)})
 
 // Adds up the pages of an actor's stuck keys. The first count of many pages appears while it grows.
 async function addUpErrors(actor, state) {
@@ -16,7 +21,7 @@ async function addUpErrors(actor, state) {
       groups.set(id, {...group, actor, count: known.count + group.count, keys: [...known.keys, ...group.keys].slice(0, LISTED)})
     }
     after = page.next
-    if (isFirst || !after) Object.assign(state, {groups: largestFirst(groups.values()), isPartial: Boolean(after)})
+    if (isFirst || !after) Object.assign(state, {groups: largestFirst(joinSteps(groups.values())), isPartial: Boolean(after)})
     if (after) await breathe(began)
   } while (after)
 }
@@ -48,14 +53,14 @@ function groupCard(id, heading, members, card) {
 
 // Lists the cards of one page, the largest group first. Items with a `failedStep` are calls, whose stuck keys have been counted.
 function cardsByError(id, items, card, noun) {
-  const groups = Map.groupBy(items, item => item.reason ? JSON.stringify([item.actor, causeOf(item.reason), item.failedStep]) : item)
+  const countOf = ({actor, reason, failedStep}) => reason && errorGroups([actor]).find(group => group.cause === causeOf(reason) && (group.step === failedStep || group.steps && failedStep))
+  const groups = Map.groupBy(items, item => item.reason ? JSON.stringify([item.actor, causeOf(item.reason), countOf(item)?.step ?? item.failedStep]) : item)
   const sized = [...groups].map(([name, members]) => {
-    const {actor, reason, failedStep: step} = members[0], cause = reason && causeOf(reason)
-    const counted = errorGroups([actor]).find(group => group.cause === cause && group.step === step)
+    const {reason, failedStep: step} = members[0], cause = reason && causeOf(reason), counted = countOf(members[0]) || undefined
     return {name, members, cause, step, counted, count: Math.max(members.length, counted?.count ?? 0)}
   })
   return make("ul.cards", {"data-id": id}, largestFirst(sized).map(group => group.count < 2 ? card(group.members[0], false)
-    : groupCard(group.name, `${group.counted ? keyCount(group.counted) : plural(group.count, `listed ${noun}`)}: ${faultText(group)}`, group.members, card)))
+    : groupCard(group.name, `${group.counted ? keyCount(group.counted) : plural(group.count, `listed ${noun}`)}: ${faultText(group.counted ?? group)}`, group.members, card)))
 }
 
 // Each of the largest groups shows at least one key. Keys that hang have no error, and come last.

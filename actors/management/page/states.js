@@ -35,10 +35,11 @@ const unescaped = json => json.replace(/\\(?:["\\/bfnrt]|u[0-9a-f]{4})/g, found 
 const caseless = text => text.normalize().toLowerCase().toUpperCase()
 const hasText = (text, ...places) => places.some(place => caseless(place ?? "").includes(caseless(text.trim())))
 
-// Returns a test of a listed key for "balance < 0" or "paid != billed". Any other text must occur in the key or its state.
+// Returns a test of a listed key for "balance < 0" or "paid != billed". Any other text must occur in the key, its state or what it shows.
 function condition(text) {
   const [, path, operator, given] = text.match(/^\s*([^\s<>=!]+)\s*(<=|>=|!=|==?|<|>)\s*(\S.*?)\s*$/) ?? []
-  const occursIn = (key, state) => !text || hasText(text, key.key, state, unescaped(state))
+  const jsonOf = (key, state) => [state, decoded(key.shown?.data ?? "")].flatMap(json => [json, unescaped(json)])
+  const occursIn = (key, state) => !text || hasText(text, key.key, ...jsonOf(key, state), ...Object.values(key.labels ?? {}))
   if (!path) return key => occursIn(key, decoded(key.data ?? ""))
   const comparable = (json, read = unescaped) => {
     const bare = read(String(json).replace(/^"(.*)"$/s, "$1"))

@@ -104,6 +104,9 @@ class Parcel(ClusterActor[dict[str, list[str]]]):
     def insure(self, terms: str) -> None:
         self.node.step(f"insure {HOSTILE[:11]}", refuse, self.key)
 
+    def bill(self) -> None:
+        self.node.step(f"bill {self.key}", refuse, self.key)
+
     def track(self, status: str, owner: str) -> None:
         self.node.show({"note": HOSTILE}, labels={"status": status, "owner": owner})
 
@@ -351,6 +354,18 @@ def test_a_phone_begins_with_the_error_of_most_stuck_keys(page):
     page.node.actor_operator("outage").pause()
 
 
+def test_an_id_in_the_names_of_steps_does_not_split_an_outage(page):
+    page.node.register(Parcel, name="billed", each="key", backoff=600)
+    for key in "ab":
+        page.node.actor_named("billed", Parcel, key=key).tell(Parcel.weigh)
+    for key in "cdefg":
+        page.node.actor_named("billed", Parcel, key=key).tell(Parcel.bill)
+    page.visit("running?actor=billed")
+    page.wait_for("5 keys of billed: ConnectionError in 5 steps, such as bill c", "#content p")
+    page.wait_for("5 keys: ConnectionError in 5 steps", "#content .group b")
+    page.node.actor_operator("billed").pause()
+
+
 def test_letters_are_dismissed_and_a_double_click_requeues_one(page):
     page.node.register(Parcel, name="lost", each="key")
     operator = page.node.actor_operator("lost")
@@ -393,6 +408,9 @@ def test_keys_are_found_by_their_labels(page):
     page.wait_for("p3", "#content")
     page.search(labels=" status = on its way, owner=Doe, Jane")
     eventually(lambda: page.run(found) == ["p1"])
+    for text, keys in (("doe, jane", ["p1", "p2"]), ("note", ["p1", "p2", "p3"])):
+        page.search(labels="", where=text)
+        eventually(lambda keys=keys: page.run(found) == keys)
     page.press("status=on its way")
     eventually(lambda: page.run(found) == ["p1", "p3"])
     page.press("owner=<img src=x>")
