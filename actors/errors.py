@@ -278,6 +278,10 @@ class TaskCancelled(TaskFailed):
     """A task was cancelled, so it has no result."""
 
 
+class StepTaskFailed(TaskFailed):
+    """The task of a step has failed. The text describes the error of that run."""
+
+
 class TaskTimeout(CoterieError, TimeoutError):
     """A task has not ended within the time that the caller waited. It continues."""
 
@@ -423,7 +427,8 @@ def describe(error: BaseException) -> str:
     The result has at most `MAX_ERROR_TEXT` characters, and can be encoded as UTF-8.
     """
     try:
-        text = f"{type(error).__name__}: {error}"
+        # Operators group errors by their class, which must not depend on where a step has run.
+        text = str(error) if isinstance(error, StepTaskFailed) else f"{type(error).__name__}: {error}"
         if isinstance(error, BaseExceptionGroup):  # A group's own text only counts its causes.
             text += ": " + "; ".join(map(describe, error.exceptions[:10]))
     except Exception as failure:  # noqa: BLE001

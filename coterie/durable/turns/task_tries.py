@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 
 from coterie.actors.deliberate import is_deliberate
-from coterie.actors.errors import InvalidRequest, TaskFailed
+from coterie.actors.errors import InvalidRequest, StepTaskFailed, TaskFailed
 from coterie.actors.runtime import LightFuture
 from coterie.durable.encoding.failures import unstorable
 from coterie.durable.encoding.step_errors import decode_step_error
@@ -154,7 +154,7 @@ class TaskWaits(RetriedWaits):
             wait.error = wait.error or (TaskFailed(text) if self._is_doomed(wait) else None)
             self._move(wait, TrackedPhase.HELD)
         elif ending is TaskEnding.FAILED:
-            self._fail_try(wait, TaskFailed(text), text)
+            self._fail_try(wait, StepTaskFailed(text), text)
         elif is_deliberate(error := decode_step_error(wait.start.name, outcome)):
             wait.failure = MarkKind.RAISED, outcome
             self._set_ready(wait, error)

@@ -209,7 +209,7 @@ def _add_message(table: ActorTable, party: Party, call: OpenCall, message: Messa
     if table.journals.is_cancel_pending(party, Identity.of(message)):
         call.cancel = "requested"
     if call.error:
-        call.failed_step = failed_step(list(table.journals.entries(party.actor, row)), call.error)
+        call.failed_step = failed_step(table, party, list(table.journals.entries(party.actor, row)), call.error)
     steps = list(outcomes_of(table, party, row, journal))
     shown = heapq.nlargest(MAX_STEPS, steps, key=lambda step: (not step.size and not step.failure, step.begun))
     call.steps = sorted(shown, key=lambda step: step.begun)

@@ -13,7 +13,7 @@ from coterie.state.durable import paths
 from coterie.state.durable.asks import Party
 from coterie.state.durable.history_tables import class_of
 from coterie.state.durable.journal_entries import Entry, journal_key
-from coterie.state.durable.journal_values import KEPT_TEXT
+from coterie.state.durable.journal_values import KEPT_TEXT, TaskEnding
 from coterie.state.durable.key_tables import Head
 from coterie.state.durable.messages import METHOD, Identity, size_of
 from coterie.state.durable.replies import unknown_actor
@@ -50,12 +50,19 @@ def cause_of(error: str) -> str:
     return class_of(error) or error[:KEPT_TEXT]
 
 
-def failed_step(entries: list[Entry], error: str) -> str:
+def failed_step(table: ActorTable, party: Party, entries: list[Entry], error: str) -> str:
     """Return the name of the step or ask whose latest try has ended with this error."""
     tries = paths.read_tries(entries)
     # A step that has given up has no result either, so the error decides between it and a later failure of the method.
-    failed = [each for each in entries if not each.size and each.id in tries and error.startswith(tries[each.id][1])]
+    failed = [each for each in entries if each.id in tries and error.startswith(tries[each.id][1]) and _lacks_result(table, party, each)]
     return max(failed, key=lambda each: tries[each.id][0]).label.removesuffix(METHOD) if failed else ""
+
+
+def _lacks_result(table: ActorTable, party: Party, entry: Entry) -> bool:
+    if not entry.size:
+        return True
+    outcome = table.asks.outcome(party, entry.id, b"")  # The failure of a task stays until the step's next try.
+    return outcome is not None and outcome.target == TaskEnding.FAILED
 
 
 def answer(table: ActorTable, data: bytes) -> GroupPage:
@@ -69,11 +76,12 @@ def answer(table: ActorTable, data: bytes) -> GroupPage:
     size = 0
     for seen, head in enumerate(keys.rows.listed("", after, only_stuck=True), 1):
         entries = []
-        if (message := table.first_mail(Party(name, head.key))) is not None:
+        party = Party(name, head.key)
+        if (message := table.first_mail(party)) is not None:
             size += size_of(message)
             entries = list(table.journals.entries(name, journal_key(head.key, *Identity.of(message)[:2])))
         visited += len(entries)
-        fault = cause_of(head.error), failed_step(entries, head.error)
+        fault = cause_of(head.error), failed_step(table, party, entries, head.error)
         group = groups.setdefault(fault, Group(*fault))
         group.count += 1
         if len(group.heads) < SHOWN_KEYS:

@@ -67,6 +67,21 @@ def test_an_older_stuck_key_is_not_blamed_for_an_outage(node):
     assert {each["key"]: each["failedStep"] for each in calls} == steps | {"a": None}
 
 
+def test_a_step_that_runs_as_a_task_is_counted_with_the_error_of_its_function(node):
+    pay = node.task(name="pay")(bank)
+
+    class Payout(ClusterActor[None]):
+        def send(self) -> None:
+            self.node.step("pay", pay, self.key)
+
+    node.register(Payout, name="payout", each="key", backoff=600, history="1h")
+    DOWN.add("owner")
+    node.actor_named("payout", Payout, key="owner").tell(Payout.send)
+    (group,) = eventually(lambda: send(node, "actor-errors", "payout")["groups"])
+    assert (group["cause"], group["step"]) == ("ConnectionError", "pay")
+    assert group["keys"][0]["reason"].startswith("ConnectionError: no answer for owner")
+
+
 @pytest.mark.parametrize("cls", [Booking, AsyncBooking])
 def test_the_history_names_the_error_of_a_step(node, cls):
     name = cls.__name__
