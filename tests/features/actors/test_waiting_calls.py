@@ -401,6 +401,7 @@ def test_branches_beyond_the_limit_leave_room_for_an_undo_that_no_cancel_stops(a
                 for each in sleeps:
                     group.create_task(each)
         except* TooManyWaits:
+            call.node.allow_cancel()
             await call.step("refund")
             await call.wait_for("go")
             await call.step("apologize")

@@ -85,6 +85,20 @@ def test_a_requeued_message_has_its_signals_and_its_id(calls, party, has_begun):
     assert (calls.signal(party, "dates"), calls.left_over()) == ("too_late", [])
 
 
+@pytest.mark.parametrize("party", [ADA, TILL], ids=["key", "named"])
+def test_an_id_names_the_later_message_that_has_taken_it_from_a_requeued_one(calls, party):
+    send_with_id(calls, party)
+    calls.carts.do(SkipMessage(*party))
+    calls.actors.receipts.counters.clock += 86_400_000
+    calls.send(party, 1)
+    calls.finish(party)  # This commit expires the id.
+    calls.carts.do(ChangeLetters(party.actor, "requeue", 100))
+    send_with_id(calls, party)
+    assert calls.signal(party, "dates", b"1") == "stored"
+    calls.finish(party)
+    assert take(calls, party, "later") == b"1"
+
+
 @pytest.mark.parametrize("action", ["dismiss", "erase", "afresh"])
 @pytest.mark.parametrize("has_begun", [False, True])
 def test_the_signals_of_a_closed_letter_last_only_as_long_as_its_outcomes(calls, action, has_begun):

@@ -10,7 +10,7 @@ import pytest
 from coterie.node.operations.actors_api import keys_document, read_keys
 from coterie.node.operations.key_import import import_request
 from coterie.node.operations.key_lines import write_line
-from coterie.proto.formats import FORMAT_14
+from coterie.proto.formats import FORMAT_14, FORMAT_15
 from coterie.state import codec
 from coterie.state.commands import Counted, Declined
 from coterie.state.durable import key_queries, shown_values
@@ -21,7 +21,9 @@ from coterie.state.durable.repairs import ImportedKey, ImportKeys
 from coterie.state.durable.shown import Shown
 from coterie.state.table_kinds import Scope
 from coterie.state.tables import pack
+from tests.support.cores.journals import TILL
 from tests.support.cores.keys import Replica
+from tests.support.cores.waits import WaitingCalls
 
 PAID = Shown(b'{"cents":5}', "View", {"status": "paid", "customer": "Müller"})
 
@@ -88,6 +90,14 @@ def test_format_14_ignores_a_shown_value_as_its_release_does():
     carts = joined(Replica(form=FORMAT_14))
     show(carts, "ada", PAID)
     assert (carts.state.format, carts.head("ada"), carts.keys.shown.get("ada")) == (FORMAT_14, None, None)
+
+
+@pytest.mark.parametrize(("form", "expected"), [(FORMAT_14, None), (FORMAT_15, PAID)])
+def test_a_named_actor_shows_a_value_from_format_15_on(form, expected):
+    calls = WaitingCalls(Replica(form=form))
+    calls.send(TILL)
+    calls.commit(TILL, 1, notes=Notes(shown=PAID))
+    assert (calls.actors.format, calls.actors.shown["till"].get("")) == (form, expected)
 
 
 @pytest.mark.parametrize("seed", range(5))
