@@ -71,7 +71,7 @@ def as_message(old, value, new):
 
 
 def as_signal(old, value, new):
-    data, label, _ = encode_signal("paid", value)
+    data, label, *_ = encode_signal("paid", value)
     return Classes(new).decode(data, {CLASS_HEADER: label})
 
 
