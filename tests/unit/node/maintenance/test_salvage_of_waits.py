@@ -12,14 +12,16 @@ from coterie.node.maintenance.check import inspect
 from coterie.node.maintenance.salvage.losses import Loss, Unsalvageable
 from coterie.node.maintenance.salvage.waits import NO_OUTCOME
 from coterie.proto.formats import FORMAT_14, FORMAT_15
+from coterie.state import codec
 from coterie.state.durable.asks import Party
 from coterie.state.durable.commands import BEGIN_FORMAT, FireTimers
 from coterie.state.durable.journal_entries import journal_key
-from coterie.state.durable.journal_values import DROPPED, SIGNALLED
+from coterie.state.durable.journal_values import DROPPED, SIGNALLED, EventKind, Notes, PathEvent, PathNote, Step, TaskTry
 from coterie.state.durable.repairs import SkipMessage
 from coterie.state.durable.timers import Due
 from coterie.state.state import SharedState
 from coterie.state.tables import text_key
+from coterie.state.tasks.commands import Enqueue, Work
 from tests.support.cores.journals import ADA, BOB, TILL
 from tests.support.cores.keys import Carts
 from tests.support.cores.salvaging import NOW, History, damage, remove, salvaged, state_in
@@ -29,6 +31,8 @@ from tests.support.cores.waits import HOUR, WaitingCalls
 pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("forked_readers")]
 EVE = Party("cart", "eve")
 JOE = Party("cart", "joe")
+KIM = Party("cart", "kim")
+LEA = Party("cart", "lea")
 ENDED = ("nap", "late", "amount", "size")
 
 
@@ -225,7 +229,7 @@ def take_and_skip(shop):
     calls.signal(BOB, "click", b'"left"', id="a")
     calls.signal(BOB, "click", b'"down"', id="b")
     calls.use(BOB, "click")
-    for party in (Party("cart", "kim"), TILL):
+    for party in (KIM, TILL):
         calls.send(party, 1)
         calls.signal(party, "note", number=1)
         shop.do(SkipMessage(*party))
@@ -247,6 +251,40 @@ def test_the_lost_outcome_of_a_taken_value_is_not_the_next_one(tmp_path):
     damage(path, b"Z", b'"left"')
     shop.recover(path)
     assert shop.state.actors.asks.outcome(BOB, text_key("click"), b"") == NO_OUTCOME
+
+
+def begin_tasks(shop):
+    """Let the task of "kim" run beyond a skip, and that of "lea" wait for its slot."""
+    shop.do(BEGIN_FORMAT[FORMAT_15]())
+    shop.do(Work("pay", "n1", "worker", 1, 10.0))
+    calls = shop.calls
+    command = codec.encode(Enqueue("unused", "pay", b"\x80", time=NOW))[1]
+    for party in (KIM, LEA):
+        calls.send(party)
+        step = Step(text_key("deposit"), *calls.place(party), "deposit")
+        note = PathNote(*calls.place(party), [PathEvent(EventKind.STEP, step.id, label="deposit")])
+        calls.commit(party, notes=Notes(paths=[note], tasks=[TaskTry(step, 0, command)]))
+        calls.leave(party, "deposit")
+    shop.do(SkipMessage(*KIM))
+    shop.send_outbox()
+
+
+def test_the_steps_of_tasks_are_sound_and_outlast_a_salvage(tmp_path):
+    shop = Shop(begin_tasks)
+    path = shop.store(tmp_path / "n1")
+    digest = shop.state.digest()
+    assert {each.key for each in shop.state.actors.waits["cart"] if each.kind is EventKind.STEP} == {"kim", "lea"}
+    assert damage_in(path) == set()
+    assert (shop.recover(path), shop.state.digest()) == ([], digest)
+
+
+def test_a_call_runs_again_if_the_wait_for_its_task_is_lost(tmp_path):
+    shop = Shop(begin_tasks)
+    path = shop.store(tmp_path / "n1")
+    damage(path, b"wO", b"\xa3lea")
+    assert [loss.table for loss in shop.recover(path)] == ["waits"]
+    assert not shop.calls.carts.head("lea").is_away
+    assert shop.state.tasks.queues["pay"].counts["waiting"] == 1
 
 
 def test_a_call_whose_wait_is_lost_with_its_entry_runs_again(shop, path):
