@@ -96,7 +96,7 @@ def test_calls_wait_for_a_limited_task_outside_their_process_and_by_priority(wor
     answers += [world.submit(key) for key in "132"]
     for key in "0123":
         world.wait_until_left(key)
-    assert tasks_of(world) == (3, 1, 0)
+    eventually(lambda: tasks_of(world) == (3, 1, 0))
     bank.may_end.set()
     for answer in answers:
         answer.get(timeout=TIMEOUT)
@@ -201,7 +201,7 @@ def test_give_up_after_removes_a_task_that_waits(world):
     assert (first.get(timeout=TIMEOUT), bank.log) == ("None", ["refund", "pay bob"])
 
 
-@pytest.mark.parametrize(("timeout", "attempt_timeout"), [("200ms", None), ("1h", "200ms")])
+@pytest.mark.parametrize(("timeout", "attempt_timeout"), [("200ms", None), ("1h", "200ms"), ("200ms", "1h")])
 def test_a_timeout_ends_a_try(world, timeout, attempt_timeout):
     bank = Bank(world, timeout=timeout)
     world.start(paying(bank, attempts=1, attempt_timeout=attempt_timeout))
@@ -370,8 +370,9 @@ def test_a_call_replaces_its_waiting_task_once_a_deploy_has_moved_the_function(n
         return "paid"
 
     pay.__name__ = pay.__qualname__ = f"moved_{change}"
+    pay.__module__ = "old.test_task_steps"
     functions = [Cluster(node_id="unused").task(pay)]
-    pay.__module__ = "elsewhere"
+    pay.__module__ = "new.test_task_steps"
     moved = node.task(name="renamed" if change == "name" else None)(pay)
     world.start(lambda call: step(call, "pay", functions[-1], attempts=1))
     answer = world.submit()
@@ -445,7 +446,7 @@ def test_an_operator_sees_the_step_that_waits_for_a_task(node):
     bank = Bank(world)
     world.start(paying(bank))
     answer = world.submit()
-    world.wait_until_left()
+    eventually(lambda: "ada" in bank.runs)
     operator = node.actor_operator(world.name)
     page = operator.waits()
     assert [(each["key"], each["kind"], each["name"], each["until"]) for each in page["waits"]] == [("ada", "step", "pay", None)]
@@ -453,3 +454,68 @@ def test_an_operator_sees_the_step_that_waits_for_a_task(node):
     assert world.address().waiting_for() == []
     bank.may_end.set()
     answer.get(timeout=TIMEOUT)
+
+
+def test_a_task_whose_result_cannot_be_stored_does_not_run_again(node):
+    world = World(node, is_async=False)
+    runs = []
+
+    @task_of(world)
+    def pay() -> int:
+        runs.append(1)
+        return object()
+
+    world.start(lambda call: step(call, "pay", pay), backoff="10ms")
+    world.send()
+    eventually(lambda: "can't be stored" in (world.status.last_error or "") or len(runs) > 1)
+    assert runs == [1]
+
+
+def test_a_task_that_an_operator_cancels_counts_as_a_failed_try(node):
+    world = World(node, is_async=False)
+    bank = Bank(world)
+    bank.error = ConnectionError()
+    world.start(paying(bank, attempts=1))
+    answer = world.submit()
+    eventually(lambda: "ada" in bank.runs)
+    first = bank.runs["ada"]
+    bank.pay.get_result(first.id).cancel()
+    bank.wait_until_stopping("ada")
+    bank.may_end.set()
+    assert (answer.get(timeout=TIMEOUT), bank.runs["ada"] is first) == ("GaveUp False", True)
+
+
+def test_steps_whose_tasks_share_a_key_run_one_after_the_other(node):
+    world = World(node, is_async=False)
+    bank = Bank(world)
+    world.start(lambda call: step(call, "pay", bank.pay.using(key="account"), call.key))
+    answers = [world.submit("bob")]
+    eventually(lambda: "bob" in bank.runs)
+    answers.append(world.submit())
+    world.wait_until_left()
+    eventually(lambda: tasks_of(world) == (1, 1, 0))
+    bank.may_end.set()
+    for answer in answers:
+        answer.get(timeout=TIMEOUT)
+    assert bank.log == ["pay bob", "pay ada"]
+
+
+def test_a_failed_try_calls_no_failure_hook():
+    with LocalCluster(1, request_timeout=TIMEOUT) as cluster:
+        world = World(cluster["n1"], is_async=False)
+        failed = []
+
+        @world.node.on_task_failed
+        def note(failure):
+            failed.append(failure.id)
+
+        @task_of(world, retries=0)
+        def pay() -> None:
+            raise ConnectionError
+
+        world.start(lambda call: step(call, "pay", pay, attempts=1))
+        with pytest.raises(HandlerFailed):
+            world.submit().get(timeout=TIMEOUT)
+        pay.using(id="plain").enqueue()
+        eventually(lambda: "plain" in failed)
+        assert failed == ["plain"]
