@@ -61,7 +61,7 @@ def prepare_step(
 
 
 def _on_own_loop(task: AnyTask) -> Callable[..., object]:
-    """Return a plain function for an async task, which a worker would run for any class."""
+    """Return a plain function that runs an async task, as its worker would."""
     with IMPORTING:
         import asyncio
 
