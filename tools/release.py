@@ -157,6 +157,7 @@ PARTS: Final = (
     module("chaos-actors/ledger", "tests.chaos.ledger", root, history),
     module("chaos-actors/bad-deploy", "tests.chaos.bad_deploy", root, PROMETHEUS),
     module("chaos-actors/approvals", "tests.chaos.approvals", root),
+    module("chaos-actors/payout", "tests.chaos.payout", root),
     module("chaos-examples/lost-host", "tests.chaos.examples"),
     module("chaos-examples/subscriptions", "tests.chaos.examples.subscriptions", postgres),
     module("chaos-examples/restore", "tests.chaos.examples.restore", postgres),
