@@ -187,6 +187,7 @@ TASKS: Final = {
     "slots": (
         "tasks overtaken by a priority",
         "shared limits reached",
+        "tasks started with a rate",
         "parents waiting",
         "reserved tasks called",
         "reserved tasks handed back",
@@ -362,7 +363,12 @@ WAITS = {
     "leaving": ("calls that left", "calls that stayed", "callers that left", "outcomes while leaving", "asks timed out"),
     "signals": ("early signals", "double signals", "unfit signals", "late signals", "values dropped", "values replaced"),
     "answers": ("signals stored", "signals conflict", "signals too_late", "signals unknown", "signals of actors", "cancels of actors"),
-    "cancels": ("messages removed", "calls cancelled"),
+    "cancels": ("messages removed", "calls cancelled", "cancels refused", "cancels after allow_cancel"),
+    "long calls": ("further values", "values shown", "tries that hang"),
+    "tasks": (
+        *(f"tries {event}" for event in ("enqueued", "succeeded", "failed", "cancelled", "that succeed after a request to stop")),
+        *(f"tasks ended by {error}" for error in ("GaveUp", "CallCancelled")),
+    ),
     "faults": (*ORDERS["faults"], "nodes cut off", "snapshots with open waits"),
 }
 ROWS = {

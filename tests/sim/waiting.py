@@ -41,6 +41,7 @@ class Stored(NamedTuple):
 
     at: Moment
     value: int | str
+    id: str = ""
 
 
 def signal_for(party: Party, ticket: bytes, name: str, value: int | str, signal_id: str = "") -> SignalMessage:
@@ -49,25 +50,28 @@ def signal_for(party: Party, ticket: bytes, name: str, value: int | str, signal_
 
 
 def take_signal(signals: list[Stored], signal: Stored, answer: str, drops_unfit: bool) -> bool:
-    """Add a signal of a waiting message to those of its name. Returns whether its answer is right."""
-    latest = signals[-1] if signals else None
+    """Add a signal of a waiting message to the queue of its name. Returns whether its answer is right."""
+    latest = next((each for each in reversed(signals) if each.id == signal.id), None)
     if answer != SignalOutcome.STORED:
         return answer == SignalOutcome.CONFLICT and latest is not None and latest.value != signal.value
     if latest is not None and isinstance(latest.value, int):
         return latest.value == signal.value
-    # A value that replaces an unfit one counts as having arrived with it.
-    signals.append(signal if latest is None or drops_unfit else signal._replace(at=latest.at))
+    if latest is None or drops_unfit:
+        signals.append(signal)
+    else:  # A value that replaces an unfit one counts as having arrived with it.
+        signals[signals.index(latest)] = signal._replace(at=latest.at)
     return True
 
 
-def expected_value(begun: Begun, signals: list[Stored], drops_unfit: bool) -> int | str | None:
-    """Return the result of a `wait_for`, given the signals of its name in their order.
+def expected_value(begun: Begun, signals: list[Stored], drops_unfit: bool, taken: int = 0) -> int | str | None:
+    """Return the result of a `wait_for`, after earlier waits have `taken` some values.
 
     The result is an unfit value if the wait must not end.
     """
-    if not signals or (drops_unfit and isinstance(signals[-1].value, str)):
+    queue = [each for each in signals if isinstance(each.value, int) or not drops_unfit]
+    if len(queue) <= taken:
         return None
-    at, value = signals[-1]
+    at, value, _ = queue[taken]
     return value if at.rank < begun.at.rank or at.time < begun.due else None
 
 

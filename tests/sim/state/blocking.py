@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from contextlib import contextmanager
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
-from coterie.actors.runtime import LightFuture
+from coterie.actors.runtime import LightFuture, clock
+from coterie.durable.call import step_threads, steps
 from coterie.durable.call.call import Inbox
 from coterie.durable.turns.asks import Aborted
 from tests.sim.state.machine import Thread
@@ -110,6 +113,25 @@ def blocking() -> Iterator[None]:
         return get_envelope(inbox)
 
     with mock.patch.object(LightFuture, "get", result), mock.patch.object(Inbox, "get", envelope):
+        yield
+
+
+@contextmanager
+def timed_steps() -> Iterator[None]:
+    """Let the tries with an `attempt_timeout` use simulated threads and clocks."""
+
+    def wait(futures: list[Future[Any]], timeout: float) -> SimpleNamespace:
+        (future,) = futures
+        ended = LightFuture()
+        future.add_done_callback(ended.set)
+        _done_or_late(ended, timeout).get()
+        return SimpleNamespace(done=future.done())
+
+    forks = SimpleNamespace(count=0, own_thread=lambda name, job: BlockingThread(_current().simulated, job))
+    with (
+        mock.patch.multiple(step_threads, forks=forks, wait=wait, _abandoned={}),
+        mock.patch.object(steps, "time", SimpleNamespace(monotonic=clock.now)),
+    ):
         yield
 
 

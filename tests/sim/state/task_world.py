@@ -5,7 +5,7 @@ Periods of minutes are shortened to seconds, so that a run reaches their ends.
 
 It runs the real runner and the real rules for tasks, in a third of the seeds with a single worker. Tasks kill, hang or freeze their
 process, or wait for each other. Workers have two versions with different options, their clocks step, and disks fill during a stop. It
-also covers queues, priorities, expiry and reserved tasks.
+also covers queues, priorities, expiry and reserved tasks. Every fourth seed has rates.
 
 It knows which functions were really called, and what their hooks saw. After every command and every call, it checks the five rules
 (`task_rules`), the promises in `tasks`, and that no slot idles while a task waits. `task_bugs.py` has deliberate bugs for each.
@@ -82,7 +82,7 @@ class TaskWorld(ClientWorld):
 
     def __init__(self, seed: int, nodes: int = 3, focus: Collection[str] = ()) -> None:
         super().__init__(seed, nodes)
-        self._focus = focus = focus or self._draw_focus()
+        self._focus = focus = focus or [*self._draw_focus(), *["rates"] * (seed % 4 == 2)]
         self._views, self._tasks, self._jobs, self._locks, self.ttls = False, True, "jobs" in focus, (), (1.0, 2.0)
         self._lasts = "lasting fault" in focus and "one worker" not in focus
         self.client_share, self.lost_forwards = (
@@ -146,7 +146,7 @@ class TaskWorld(ClientWorld):
     def _slow_task(self) -> None:
         """Check that no tiny task waits behind a slow one while another worker idles."""
         kernel, workers = self.kernel, self._calm()
-        if len(workers) < 2 or any(version["a"].limit for version in self.workload.versions):
+        if len(workers) < 2 or any(version["a"].limit or version["a"].interval for version in self.workload.versions):
             return
         for plans in ([Plan("tiny")] * 30, [Plan("tiny")] * 8 + [Plan("slow")] + [Plan("tiny")] * 30):
             ids = [self.workload.enqueue(workers[0], "a", plan)[0] for plan in plans]

@@ -35,7 +35,7 @@ POLL = 0.2  # the world asks `unfinished` at least this often while the cluster 
 _decode = lru_cache(maxsize=1024)(TASKS.decode)
 
 
-def _records_of(state: SharedState) -> dict[str, TaskRecord]:
+def tasks_of(state: SharedState) -> dict[str, TaskRecord]:
     """Return `dict(state.tasks.records)` of a state without commits, but decode only new rows."""
     tasks = state.tasks
     tables = (table for queue in tasks.queues.values() for table in queue.lists())
@@ -87,7 +87,7 @@ class TaskChecks:
         last_records = [change.task for change in state.changes if isinstance(change, TaskEnded)]
         ended = {task.id: task for task in last_records}
         self._kernel.require(len(ended) == len(last_records), "one ending: a command ends a task twice")
-        earlier, self._records, started = self._records, _records_of(state), []
+        earlier, self._records, started = self._records, tasks_of(state), []
         for task in (self._records | ended).values():
             before = earlier.get(task.id)
             if before is task:

@@ -1,4 +1,4 @@
-"""Checks the promises of sleeps and signals.
+"""Checks the promises of sleeps, signals, cancels and shown values.
 
 The model follows the commands in the log, the mailboxes, and what the methods see. It reads the node's waits only to find one that oversleeps.
 """
@@ -12,7 +12,7 @@ from bisect import bisect_left
 from collections import defaultdict
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import Any
+from typing import Any, Final
 
 from coterie.actors.errors import AlreadyApplied, HandlerFailed
 from coterie.state.commands import Command, Result, Stepped
@@ -20,13 +20,15 @@ from coterie.state.durable.asks import Party
 from coterie.state.durable.commands import Checkpoint, FireTimers, KeyCommit
 from coterie.state.durable.journal_values import TIMED_WAITS, EventKind, Got, NodeWait
 from coterie.state.durable.messages import Message
-from coterie.state.durable.repairs import SignalMessage, SignalOutcome
+from coterie.state.durable.repairs import CancelMessage, CancelOutcome, SignalMessage, SignalOutcome
 from coterie.state.durable.tombstones import removed_at
 from tests.sim.state.key_rules import Place, mailbox_of
 from tests.sim.state.step_rules import StepTruth
+from tests.sim.state.wait_tasks import Charge, ChargeChecks
 from tests.sim.waiting import Begun, Moment, Stored, expected_value, has_news, is_away, leftovers, take_signal
 
 Diary = list[list[Any]]  # Each stage of an attempt adds its outcome and `self.node.now()`.
+END: Final = 1000  # A call shows the number of each stage, and this number at its end.
 
 
 class Kind(Enum):
@@ -36,6 +38,9 @@ class Kind(Enum):
     ASK = auto()
     SIGNAL = auto()
     CANCEL = auto()
+    TASK = auto()
+    REFUSE_CANCEL = auto()
+    ALLOW_CANCEL = auto()
 
 
 @dataclass(eq=False)
@@ -47,12 +52,18 @@ class Act:
     seconds: float | None = None  # The duration or the timeout.
     other: Case | None = None  # The callee's message, or the target of a signal or a cancel.
     value: int | str = 0  # The value that a signal sends.
+    signal_id: str = ""
     failures: int = 0  # The failures of a step that are still to come.
+    hangs: int = 0  # So many further tries of a step outlast its `attempt_timeout`, which is in `seconds`.
+    declines: bool = False  # Whether a step ends with a deliberate error.
+    charge: Charge | None = None
+    invites_cancel: bool = False  # Whether somebody may cancel the message during this sleep.
+    accepts_cancel: bool = False  # Whether this sleep directly follows `allow_cancel`.
     has_started: bool = False  # Whether some attempt has reached it.
     is_over: bool = False  # Whether some attempt has got past its stage.
 
 
-@dataclass
+@dataclass(eq=False)
 class Stage:
     """Some acts that run at once. In a race, the first one to end stops the others."""
 
@@ -70,8 +81,10 @@ class Case:
     undo: list[Stage] = field(default_factory=list)  # These stages follow `CallCancelled`.
     failures: int = 0  # So many further attempts fail at their end.
     held_for: Act | None = None  # Its signals are held back until this ask of its caller is over.
+    shows: bool = False
 
     has_arrived: bool = False
+    seq: int = 0
     is_removed: bool = False
     has_worked: bool = False
     booked: Diary | None = None
@@ -90,8 +103,20 @@ class Case:
     def acts(self) -> list[Act]:
         return [act for stage in self.plan for act in stage.acts]
 
+    @property
+    def stages(self) -> list[Stage]:
+        return [*self.plan, *self.undo]
+
+    def stage_of(self, name: str) -> int:
+        """Return the number of the first stage that has an act with this name."""
+        return next(number for number, stage in enumerate(self.stages) if any(act.name == name for act in stage.acts))
+
     def __repr__(self) -> str:
         return f"<{self.value} to {self.place}>"
+
+
+def labels_for(stage: int) -> dict[str, str]:
+    return {"stage": str(stage), "parity": str(stage % 2)}
 
 
 class WaitTruth(StepTruth):
@@ -106,6 +131,8 @@ class WaitTruth(StepTruth):
         self._left: dict[Place, Got] = {}  # The waits for which each key has last left its process.
         self._fired: list[int] = []  # The times of all `FireTimers`.
         self._ranks = itertools.count()
+        self._shown: dict[Place, tuple[int, int]] = {}  # The `seq` and the stage that each place has last shown.
+        self.tasks: ChargeChecks = ChargeChecks(world)
 
     def _moment(self) -> Moment:
         return Moment(next(self._ranks), self.state.actors.clock.milliseconds)
@@ -139,6 +166,7 @@ class WaitTruth(StepTruth):
             self._kernel.require(not case.has_arrived, f"once: {case} arrives again")
             self._by_seq[place, message.seq] = case
             case.has_arrived = True
+            case.seq = message.seq
         self._waiting.add(case)
 
     def _applied(self, command: Command, result: Result) -> None:
@@ -147,17 +175,27 @@ class WaitTruth(StepTruth):
         elif isinstance(command, SignalMessage):
             self._kernel.require(isinstance(result, Stepped), f"answer: {command} gets {result}")
             self._kernel.seen[f"signals {result.text}"] += 1
-            self._take_signal(self.by_ticket[command.ticket], command.name, command.data, SignalOutcome(result.text))
+            self._take_signal(self.by_ticket[command.ticket], command.name, command.id, command.data, SignalOutcome(result.text))
+        elif isinstance(command, CancelMessage) and isinstance(result, Stepped):
+            self._check_cancel(self.by_ticket[command.ticket], result.text)
 
-    def _take_signal(self, case: Case, name: str, data: bytes, answer: SignalOutcome) -> None:
+    def _check_cancel(self, case: Case, answer: str) -> None:
+        allowing = {act.name for act in case.acts if act.accepts_cancel}
+        if any(each.name in allowing for each in self.state.actors.waits.of(Party(*case.place))):
+            self._kernel.seen["cancels after allow_cancel"] += 1
+            self._kernel.require(answer == CancelOutcome.REQUESTED, f"allowed: {case} waits after allow_cancel, but a cancel is {answer}")
+        self._kernel.seen["cancels refused"] += answer == CancelOutcome.TOO_LATE and case in self._waiting
+
+    def _take_signal(self, case: Case, name: str, signal_id: str, data: bytes, answer: SignalOutcome) -> None:
         kernel = self._kernel
         signals = case.signals[name]
-        has_value = any(isinstance(each.value, int) for each in signals)
+        rivals = [each for each in signals if each.id == signal_id]
+        has_value = any(isinstance(each.value, int) for each in rivals)
         if case not in self._waiting:
             kernel.require(answer is not SignalOutcome.STORED, f"answer: {case} is in no mailbox, but has stored a signal")
             return
-        signal = Stored(self._moment(), json.loads(data))
-        kernel.seen["values replaced"] += answer is SignalOutcome.STORED and bool(signals) and not (has_value or self._drops_unfit(case))
+        signal = Stored(self._moment(), json.loads(data), signal_id)
+        kernel.seen["values replaced"] += answer is SignalOutcome.STORED and bool(rivals) and not (has_value or self._drops_unfit(case))
         is_right = take_signal(signals, signal, answer, self._drops_unfit(case))
         kernel.require(is_right, f"answer: {case} waits with {signals}, but its signal {signal} is {answer}")
         kernel.seen["early signals"] += not case.begun[name]
@@ -170,10 +208,11 @@ class WaitTruth(StepTruth):
 
     def _stored(self, place: Place, commit: Checkpoint | KeyCommit) -> None:
         seen = self._kernel.seen
+        self._note_shown(place)
         if commit.state is not None:
             self._book(place, json.loads(commit.state))
         for wait in commit.notes.waits if commit.notes else ():
-            self._begin(self._by_seq[place, wait.seq], wait)
+            self._begin(self._by_seq[place, wait.seq], wait, commit.notes.signal_ids.get(wait.id, ""))
         if commit.notes is None or (waiting := commit.notes.waiting) is None:
             return
         if isinstance(commit, KeyCommit) and commit.ending:
@@ -184,7 +223,29 @@ class WaitTruth(StepTruth):
         else:
             seen["calls that stayed"] += 1
 
-    def _begin(self, case: Case, wait: NodeWait) -> None:
+    def _note_shown(self, place: Place) -> None:
+        """Check that a place shows no earlier stage again, and that only its present labels find it."""
+        kernel = self._kernel
+        name, key = place
+        values = self.state.actors.shown[name]
+        if (shown := values.get(key)) is None:
+            kernel.require(place not in self._shown, f"taken back: {place} has lost its shown value")
+            return
+        value, stage = json.loads(shown.data)
+        progress = self.cases[value].seq, stage
+        before = self._shown.get(place, (0, 0))
+        kernel.require(progress >= before, f"taken back: {place} shows {progress} after {before}")
+        kernel.seen["values shown"] += progress > before
+        self._shown[place] = progress
+        for seq, number in {before, progress} if key else ():
+            is_found = key in values.find(labels_for(number), "", "", 100)[0]
+            kernel.require(is_found == (number == stage), f"labels: {place} shows {progress}, and those of {seq, number} find it: {is_found}")
+
+    def _check_shown(self, case: Case, stage: int) -> None:
+        shown = self._shown.get(case.place, (0, 0))
+        self._kernel.require(not case.shows or shown >= (case.seq, stage), f"unshown: {case} is at the stage {stage}, but shows {shown}")
+
+    def _begin(self, case: Case, wait: NodeWait, signal_id: str) -> None:
         seen = self._kernel.seen
         if wait.id in case.ids:
             seen["waits begun again"] += 1
@@ -196,11 +257,13 @@ class WaitTruth(StepTruth):
             seen["values dropped"] += 1
         elif wait.kind in TIMED_WAITS:
             case.begun[wait.name].append(Begun.of(wait, self._moment()))
+            self._check_shown(case, case.stage_of(wait.name))
+            self.check_charges(case, wait.name)
         else:
             seen[f"{wait.kind}s of actors"] += 1
             if wait.kind is EventKind.SIGNAL:
                 answer = SignalOutcome(self.state.actors.asks.outcome(Party(*case.place), wait.id, b"").data.decode())
-                self._take_signal(self.by_ticket[wait.target.ticket], wait.name, wait.target.data, answer)
+                self._take_signal(self.by_ticket[wait.target.ticket], wait.name, signal_id, wait.target.data, answer)
 
     def _book(self, place: Place, ledger: list[tuple[int, Diary]]) -> None:
         kernel = self._kernel
@@ -212,6 +275,7 @@ class WaitTruth(StepTruth):
             kernel.require(not case.has_ended, f"once: {case} ends again")
             kernel.require(diary[: len(case.bound)] == case.bound, f"replay: {case} ends with {diary}, after work on {case.bound}")
             kernel.seen["messages ended"] += 1
+            self._check_shown(case, END)
             case.booked = diary
             self._waiting.discard(case)
 
@@ -224,8 +288,20 @@ class WaitTruth(StepTruth):
         if case.bound[: len(shorter)] != shorter:
             self.report(f"replay: {case} works on both {shorter} and {case.bound}")
 
-    def got(self, case: Case, act: Act, occurrence: int, result: object, now: int) -> None:
-        """Check the result of a node wait. `now` is `self.node.now()` in milliseconds."""
+    def check_charges(self, case: Case, name: str) -> None:
+        """Check that no task of an earlier stage waits or runs when an act begins."""
+        for stage in case.stages[: case.stage_of(name)]:
+            for act in stage.acts:
+                if act.charge is not None and act.charge.may_pay:
+                    self.report(f"overtaken: {name} of {case} begins beside {act.charge}")
+
+    def got(self, case: Case, act: Act, occurrence: int, taken: int, result: object, now: int) -> None:
+        """Check the result of a node wait.
+
+        Args:
+            occurrence, taken: The numbers of the attempt's earlier waits with this name, and of their values.
+            now: `self.node.now()` in milliseconds.
+        """
         if (first := case.results.setdefault((act.name, occurrence), result)) != result:
             self.report(f"replay: {act.name} of {case} gives {result!r} after {first!r}")
         if act.other is not None:
@@ -234,9 +310,10 @@ class WaitTruth(StepTruth):
         if act.kind is Kind.SLEEP:
             self._kernel.seen["sleeps"] += 1
         else:
-            self._kernel.seen["timeouts" if result is None else "values after a timeout" if occurrence else "values"] += 1
-        if result != expected_value(begun, case.signals[act.name], self._drops_unfit(case)):
-            self.report(f"signal: {act.name} of {case} gives {result!r} for {begun} and {case.signals[act.name]}")
+            kind = "further values" if taken else "values after a timeout" if occurrence else "values"
+            self._kernel.seen["timeouts" if result is None else kind] += 1
+        if result != expected_value(begun, case.signals[act.name], self._drops_unfit(case), taken):
+            self.report(f"signal: {act.name} of {case} gives {result!r} after {taken} values, for {begun} and {case.signals[act.name]}")
         if result is None and min(now, self._world.wall() * 1000 + 1) < begun.due:
             self.report(f"early: {act.name} of {case} is due at {begun.due}, but has ended at {now}")
 
@@ -261,7 +338,8 @@ class WaitTruth(StepTruth):
     # -- the end ------------------------------------------------------------------------------------------------------------------
 
     def unfinished(self) -> str:
-        return f"{sorted(self._waiting, key=lambda case: case.value)} have not ended" if self._waiting else ""
+        unended = [*sorted(self._waiting, key=lambda case: case.value), *map(self.tasks.of, self.tasks.open.values())]
+        return f"{unended} have not ended" if unended else ""
 
     def finish(self) -> None:
         kernel = self._kernel

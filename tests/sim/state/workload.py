@@ -62,7 +62,7 @@ class Workload:
             process=child,
             shared=not child and ("shared" in features or "parents" in features),
             function=f"app.{name}",
-            interval=choice((10_000, 50_000, 100_000)) if "rates" in features else 0,  # Only a focus has this feature.
+            interval=choice((10_000, 50_000, 100_000)) if "rates" in features else 0,
         )
 
     def options(self, ttl: float) -> tuple[int, list[TaskOptions]]:
