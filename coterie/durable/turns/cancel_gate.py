@@ -6,6 +6,8 @@ covers a later one. The node keeps the lifted ids, and follows the same rule.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from coterie.durable.turns.asks import Guard
 from coterie.durable.turns.tracked_wait import Tracked
 from coterie.state.durable.journal_values import MarkKind, StoredPath
@@ -21,6 +23,7 @@ class CancelGate:
         self._stored_lifts = set(() if path is None else path.lifted)
         self._lifts = set(self._stored_lifts)
         self._met: set[bytes] = set()  # The ids under which the failures that the method has met may be stored.
+        self._stopping: set[Tracked] = set()  # The method has cancelled these waits before a lift, but they have not yet ended.
         self.has_changed = False  # Whether `take_lifts` may have news.
 
     @property
@@ -41,10 +44,15 @@ class CancelGate:
         if entry_id in self._met and entry_id in self._lifts:  # All asks with one `message_id` share an entry, and so an error.
             self._lifts.remove(entry_id)
             self.has_changed = True
-        self._met.update((entry_id, failure_id(wait.id)))
+        self._met.update(ids := (entry_id, failure_id(wait.id)))
+        if wait in self._stopping:
+            self._stopping.remove(wait)
+            self._lifts.update(ids)
+            self.has_changed = True
 
-    def lift(self) -> None:
+    def lift(self, open_waits: Iterable[Tracked]) -> None:
         """Lift the failures that the method has met, from the next `take_lifts` on."""
+        self._stopping.update(each for each in open_waits if each.start.is_cancelled is not None and each.start.is_cancelled())
         self._lifts |= self._met
         self.has_changed = True
 

@@ -292,7 +292,7 @@ class Waits(OvertakenWaits):
         """Accept a cancel despite the failures that the method has met."""
         self._note_activity()
         if self._around.has_format_15():  # A node of 0.11.0 would still answer "too_late".
-            self._recorder.gate.lift()
+            self._recorder.gate.lift(self._open.values())
         self._advance()
 
     def show(self, shown: Shown) -> None:

@@ -101,3 +101,21 @@ def test_it_counts_while_another_branch_waits(async_story):
     assert async_story.cancel() == "too_late"
     helper.advance("1m")
     assert (async_story.cancel(), async_story.ended) == ("requested", 1)
+
+
+@pytest.mark.parametrize(("acts", "answer"), [("cancel allow", "requested"), ("allow cancel", "too_late")])
+def test_it_lifts_a_cancellation_that_has_not_yet_reached_its_task(async_story, acts, answer):
+    async def hang() -> None:
+        await asyncio.Event().wait()
+
+    async def version(order):
+        slower = asyncio.create_task(order.node.step("slower", hang))
+        await order.step("quicker")
+        for act in acts.split():
+            slower.cancel() if act == "cancel" else order.node.allow_cancel()
+        with contextlib.suppress(CallCancelled):
+            await order.wait_for("approval")
+
+    async_story.start(version)
+    async_story.place()
+    assert async_story.cancel() == answer
