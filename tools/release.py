@@ -113,7 +113,7 @@ def features(*names: str) -> str:
 
 
 UPGRADES: Final = "tests/features/upgrades"
-PROGRAM_SETS: Final = "--set failures --set paths --set waiting --set asks"
+PROGRAM_SETS: Final = "--set failures --set paths --set waiting --set asks --set showing --set tasks --set timeouts"
 ADOPTED: Final = "--set adopted --stride 5"
 UNDER_LOAD: Final = f"{UPGRADES}/test_upgrade.py"
 WAGTAIL: Final = "tests/features/django/test_wagtail.py"

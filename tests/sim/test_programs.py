@@ -10,9 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from coterie.durable.turns.waits import Waits
 from coterie.state.durable.adoption import Adoption
-from coterie.state.durable.shown import Shown
+from tests.sim.bugs import planted
 from tests.sim.programs import adopted
 from tests.sim.programs.adopted import AdoptedWorld, adopted_runs, adoption_programs
 from tests.sim.programs.asked import asked_programs
@@ -103,12 +102,9 @@ def test_a_show_changes_no_path_and_no_replay_takes_it_back() -> None:
 
 
 @pytest.mark.ci
-def test_a_show_in_a_replay_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    def show_at_once(waits: Waits, shown: Shown) -> None:
-        waits._turn.batch().notes().shown = shown
-
-    monkeypatch.setattr(Waits, "show", show_at_once)
-    assert any(run.summary == "taken back" for program in waiting_programs()[::29] for run in runs_of(program, 11, ShowingWorld))
+def test_a_show_in_a_replay_is_found() -> None:
+    with planted("replay_shows_again"):
+        assert any(run.summary == "taken back" for program in waiting_programs()[::29] for run in runs_of(program, 11, ShowingWorld))
 
 
 @pytest.mark.ci

@@ -106,7 +106,8 @@ def run(count: int, rounds: int, seed: int, directory: Path, tell: Tell) -> Coun
         for number, fault in enumerate(itertools.islice(itertools.cycle(FAULTS), rounds), 1):
             hosts.allow(count * (number + 1) // (rounds + 2))
             hosts.wait_called(count * number // (rounds + 2))
-            assert (called := hosts.called()) < count, "the payout has ended before its faults; choose more owners or fewer rounds"
+            called = hosts.called()
+            assert called < count, "the payout has ended before its faults; choose more owners or fewer rounds"
             FAULTS[fault](hosts, rng)
             hosts.start_missing()
             tell(f"{fault} after {called} owners")

@@ -52,7 +52,7 @@ def _log(directory: Path, *values: object) -> None:
 
 def count_called(directory: Path) -> int:
     """Return the number of owners that the bank has seen."""
-    return len(os.listdir(directory / CALLED))
+    return len(list((directory / CALLED).iterdir()))
 
 
 def transfer(directory: Path, worker: str, owner: int, key: str) -> str:

@@ -11,6 +11,7 @@ import sys
 import tempfile
 from collections import Counter
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -18,7 +19,9 @@ from tests.sim.programs.adopted import adopted_runs, adoption_programs, earlier_
 from tests.sim.programs.asked import asked_programs
 from tests.sim.programs.check import Run, runs_of
 from tests.sim.programs.grammar import failure_programs
+from tests.sim.programs.long_calls import TimedWorld, task_programs, task_runs, timed_programs
 from tests.sim.programs.path_grammar import path_programs
+from tests.sim.programs.showing_world import ShowingWorld
 from tests.sim.programs.waiting_grammar import waiting_programs
 
 SETS: Final = {
@@ -26,15 +29,20 @@ SETS: Final = {
     "paths": path_programs,
     "waiting": waiting_programs,
     "asks": asked_programs,
+    "showing": lambda: waiting_programs()[::7],
+    "tasks": task_programs,
+    "timeouts": timed_programs,
     "adopted": adoption_programs,
 }
+# These sets have worlds of their own.
+RUNS: Final = {"showing": partial(runs_of, kind=ShowingWorld), "tasks": task_runs, "timeouts": partial(runs_of, kind=TimedWorld)}
 
 
 def _runs(name: str, ids: tuple[str, ...], stride: int) -> Iterator[list[Run]]:
     """Yield the runs of each chosen program of a set."""
     chosen = [each for each in SETS[name]() if each.id.startswith(ids)]
     if name != "adopted":
-        yield from (list(runs_of(program, stride)) for program in chosen)
+        yield from (list(RUNS.get(name, runs_of)(program, stride)) for program in chosen)
     elif chosen:
         with tempfile.TemporaryDirectory() as root:
             yield from adopted_runs(earlier_release(Path(root)), chosen, stride)

@@ -28,8 +28,6 @@ PAY.step_codec = partial(TaskStepCodec, "pay", pay)
 
 
 class TaskCalls(WaitingCalls):
-    GaveUp = GaveUp
-
     def task(self, name: str, service: str, **options: float) -> Any:
         with self._world.noting_failure(name):
             self._using(options).step(name, PAY, name, service)

@@ -11,7 +11,7 @@ import itertools
 from collections.abc import Awaitable, Iterator
 from typing import Any, Final
 
-from coterie import CallCancelled, DeadlineExceeded, UndecodablePayload
+from coterie import CallCancelled, DeadlineExceeded, GaveUp, UndecodablePayload
 from coterie.state.durable.commands import FireTimers, KeyCommit
 from coterie.state.durable.journal_values import EventKind, Got
 from coterie.state.durable.messages import ticket_of
@@ -34,6 +34,7 @@ SLACK: Final = 1  # A sleep may end so many milliseconds after its time, because
 class WaitingCalls(Calls):
     _world: WaitingWorld
     CallCancelled = CallCancelled
+    GaveUp = GaveUp
 
     def nap(self, name: str, seconds: float) -> Any:
         with self.watch(name, "sleep") as span:

@@ -239,7 +239,9 @@ class WaitTruth(StepTruth):
         self._shown[place] = progress
         for seq, number in {before, progress} if key else ():
             is_found = key in values.find(labels_for(number), "", "", 100)[0]
-            kernel.require(is_found == (number == stage), f"labels: {place} shows {progress}, and those of {seq, number} find it: {is_found}")
+            kernel.require(
+                is_found == (number == stage), f"labels: {place} shows {progress}, and those of {seq, number} find it: {is_found}"
+            )
 
     def _check_shown(self, case: Case, stage: int) -> None:
         shown = self._shown.get(case.place, (0, 0))
