@@ -6,7 +6,10 @@ import pytest
 
 from tests.sim.bugs import planted
 from tests.sim.programs.check import runs_of
+from tests.sim.programs.grammar import Program
 from tests.sim.programs.long_calls import TimedWorld, task_programs, task_runs, timed_programs
+from tests.sim.programs.task_world import TaskWorld
+from tests.sim.programs.world import Fault
 
 
 @pytest.mark.parametrize("program", task_programs(), ids=lambda program: program.id)
@@ -16,6 +19,18 @@ def test_each_try_runs_once_and_no_undo_overtakes_it(program):
         fault = run.world.fault
         if '"a", "breaks"' in program.text and "give_up_after" not in program.text and "cancel" not in fault.kind:
             assert (fault, run.world.runs_of("a")) == (fault, 2 if "attempts" in program.text else 3)
+
+
+def test_a_value_that_a_cancel_drops_causes_no_timeout_while_a_task_holds_that_cancel():
+    class Cancelling(TaskWorld):
+        def _signal(self, value):
+            self._cancel()
+            super()._signal(value)
+
+    text = 'try:\n    await gather(task("a", "hangs"), expect("a", 6))\nexcept CallCancelled:\n    await step("undo", "works")'
+    world = Cancelling(Program(text, True, signals=((5.0, "text"),)), Fault()).run()
+    assert world.unfit == "wait"
+    assert (list(world.violations()), world.endings, world.runs_of("undo")) == ([], ["done"], 1)
 
 
 @pytest.mark.ci
