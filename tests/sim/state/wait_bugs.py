@@ -173,8 +173,9 @@ def attempt_timeout_is_ignored() -> Patch:
 
 
 def uncounted_try_is_enqueued_again() -> Patch:
-    """A call that returns replaces the failure of its task, although it has not counted that."""
-    return task_steps, "_is_outdated", lambda outcome, wanted: outcome.kind == "error" and bool(wanted.command)
+    """A task's failure has the number of the previous try, so the call never counts it."""
+    real = task_steps._failure
+    return task_steps, "_failure", lambda wait, *args: real(wait._replace(after=wait.after - 1), *args)
 
 
 def step_ends_before_its_task() -> Patch:
