@@ -25,11 +25,18 @@ from tests.support.campaigns import share_of
 SEEDS_FOR_A_BUG = range(1, 400)
 # These seeds only shorten the search.
 LIKELY_SEEDS = {
-    "leaving_misses_an_outcome": 2,
-    "due_time_restarts": 21,
-    "wait_ends_early": 3,
-    "late_signal_counts": 33,
+    "due_time_restarts": 4,
+    "late_signal_counts": 10,
     "timely_signal_is_late": 2,
+    "unfit_value_is_dropped": 3,
+    "now_moves_in_a_replay": 2,
+    "taken_value_stays": 4,
+    "wait_takes_two_values": 4,
+    "allow_cancel_lifts_nothing": 4,
+    "allow_cancel_lifts_later_refusals": 10,
+    "attempt_timeout_is_ignored": 5,
+    "step_ends_before_its_task": 2,
+    "work_overtakes_a_stopped_task": 10,
 }
 PAYS = 'outcome = await expect("a", 100)\nawait step(f"pay {outcome}", "breaks")'
 # For each bug, this has the rule that it breaks in a program, and that program's text and signals.

@@ -36,23 +36,23 @@ def due_time_restarts() -> Patch:
     """An open sleep begins anew in each attempt."""
     real = NodeWaits.begin
 
-    def begin(self: NodeWaits, party: Party, wait: NodeWait, digest: bytes) -> None:
+    def begin(self: NodeWaits, party: Party, wait: NodeWait, *args: Any) -> None:
         for each in [each for each in self.of(party) if each.id == wait.id and each.kind is EventKind.SLEEP]:
-            self._close(party.actor, each)
-            self._open(party.actor, each._replace(due=self._clock.milliseconds + wait.milliseconds))
-        real(self, party, wait, digest)
+            self.close(party.actor, each)
+            self.open(party.actor, each._replace(due=self._clock.milliseconds + wait.milliseconds))
+        real(self, party, wait, *args)
 
     return NodeWaits, "begin", begin
 
 
 def wait_ends_early() -> Patch:
     """The node ends each wait 20 ms before its time."""
-    real = NodeWaits._open
+    real = NodeWaits.open
 
     def open_early(self: NodeWaits, actor: str, wait: OpenWait) -> None:
         real(self, actor, wait._replace(due=wait.due and wait.due - 20))
 
-    return NodeWaits, "_open", open_early
+    return NodeWaits, "open", open_early
 
 
 def late_signal_counts() -> Patch:
