@@ -9,7 +9,8 @@ from __future__ import annotations
 import math
 
 from coterie.actors.deliberate import is_deliberate
-from coterie.actors.errors import InvalidRequest, TaskFailed
+from coterie.actors.errors import InvalidRequest, StepTaskFailed, TaskFailed
+from coterie.actors.runtime import LightFuture
 from coterie.durable.encoding.failures import unstorable
 from coterie.durable.encoding.step_errors import decode_step_error
 from coterie.durable.turns.asks import RUN, StepStart, Wait, is_task
@@ -31,10 +32,16 @@ class TaskWaits(RetriedWaits):
         self._stopped: dict[Tracked, None] = {}  # The method has stopped these steps, but their tasks may still run.
         # The latest outcome of these steps says that their tasks have stopped. Asking again could make the call leave and return for ever.
         self._at_rest: set[Tracked] = set()
+        self._held_end: LightFuture[None] | None = None  # The call ends once this future is resolved.
 
     def _is_doomed(self, wait: Tracked) -> bool:
         """Return whether a failed `gather` cancels a wait as soon as nothing runs."""
         raise NotImplementedError
+
+    def _note_earlier_task(self, wait: Tracked) -> None:
+        """Let a plain function, which was a task before a deploy, first stop that task."""
+        if isinstance(wait.start, StepStart) and wait.start.task is None and wait.start.entry_id in self._cursor.path.tasks:
+            wait.start.task = b""
 
     def _send_try(self, wait: Tracked, stops: bool) -> None:
         """Ask for the outcome of the current try. With `stops`, no task starts for it."""
@@ -85,6 +92,22 @@ class TaskWaits(RetriedWaits):
     def _forget_stopped(self) -> None:
         while self._stopped:
             self._move(self._stopped.popitem()[0], TrackedPhase.ENDED)
+        self._release_end()
+
+    def _hold_end(self, ended: LightFuture[None]) -> None:
+        """Resolve a future once no stopped step runs. A tell or a caller may be the undo."""
+        self._held_end = ended
+        if self._is_ending or not self._cursor.is_done:  # The attempt fails anyway.
+            self._forget_stopped()
+        elif self._turn.is_closing and self._stopped:
+            self.has_withheld_step = self._is_ending = True
+        elif not self._await_stopped():
+            self._release_end()
+
+    def _release_end(self) -> None:
+        if self._held_end is not None and not self._stopped:
+            ended, self._held_end = self._held_end, None
+            ended.set(None)
 
     def answered(self, request: Wait, outcome: Output) -> None:
         wait = None if outcome is RUN else self._requests.get(request)
@@ -102,6 +125,7 @@ class TaskWaits(RetriedWaits):
         if wait in self._stopped:
             del self._stopped[wait]
             self._move(wait, TrackedPhase.ENDED)
+            self._release_end()
         elif is_counted:
             self._move(wait, TrackedPhase.HELD)
         else:
@@ -112,6 +136,8 @@ class TaskWaits(RetriedWaits):
     def _take_ending(self, wait: Tracked, ending: TaskEnding | None, outcome: Output) -> None:
         if self._cancelling is wait:
             self._cancelling = None
+        assert isinstance(wait.start, StepStart)
+        wait.start.task = wait.start.task or None  # A plain function may have waited for the task of earlier code.
         text = outcome.data.decode(errors="replace") if ending else ""
         wait.is_refused = ending is TaskEnding.RAISED
         if ending is None:  # A success wins, and the next wait gets the cancel.
@@ -128,7 +154,7 @@ class TaskWaits(RetriedWaits):
             wait.error = wait.error or (TaskFailed(text) if self._is_doomed(wait) else None)
             self._move(wait, TrackedPhase.HELD)
         elif ending is TaskEnding.FAILED:
-            self._fail_try(wait, TaskFailed(text), text)
+            self._fail_try(wait, StepTaskFailed(text), text)
         elif is_deliberate(error := decode_step_error(wait.start.name, outcome)):
             wait.failure = MarkKind.RAISED, outcome
             self._set_ready(wait, error)

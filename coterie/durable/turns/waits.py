@@ -37,6 +37,7 @@ from coterie.durable.turns.asks import (
     SignalUsed,
     StepFailed,
     StepStart,
+    TasksAwaited,
     Uncancelled,
     Unwanted,
     Wait,
@@ -233,6 +234,7 @@ class Waits(OvertakenWaits):
             wait.failures = tries.failures
             wait.last_error = tries.error
         start = wait.start
+        self._note_earlier_task(wait)
         if isinstance(start, StepStart) and cursor.left.get(wait.id, math.inf) < math.inf:
             wait.postponed_until = cursor.left[wait.id]
         elif wait.id in cursor.left:
@@ -294,7 +296,7 @@ class Waits(OvertakenWaits):
         """Accept a cancel despite the failures that the method has met."""
         self._note_activity()
         if self._around.has_format_15():  # A node of 0.11.0 would still answer "too_late".
-            self._recorder.gate.lift()
+            self._recorder.gate.lift(self._open.values())
         self._advance()
 
     def show(self, shown: Shown) -> None:
@@ -558,9 +560,8 @@ class Waits(OvertakenWaits):
                 self._gather = FailedGather(self._cursor, event.cancel)
             case OrphansCancelled():
                 self._gather = None
-            case MethodEnded():
-                self._has_method_ended = self._is_ending = True
-                self._read_last_answers(event)
+            case MethodEnded() | TasksAwaited():
+                self._note_method_end(event)
             case SignalUsed() | SignalJudged():
                 self._note_fit(wait, event)
             case Inspected():
@@ -579,6 +580,13 @@ class Waits(OvertakenWaits):
         # Another value may replace this one until the node has this note. So only the next attempt knows which one counts.
         self._turn.batch().notes().fits.append(fit)
         self._end_for_replay()
+
+    def _note_method_end(self, event: MethodEnded | TasksAwaited) -> None:
+        if isinstance(event, TasksAwaited):
+            self._hold_end(event.ended)
+        else:
+            self._has_method_ended = self._is_ending = True
+            self._read_last_answers(event)
 
     def _read_last_answers(self, event: MethodEnded) -> None:
         """Find out whether the open asks are refused too, if a letter depends on that."""

@@ -1,6 +1,7 @@
 """A step whose function is a task runs in the workers of that task, under the rules of steps."""
 
 import asyncio
+import contextlib
 import datetime
 import threading
 from collections import Counter
@@ -95,7 +96,7 @@ def test_calls_wait_for_a_limited_task_outside_their_process_and_by_priority(wor
     answers += [world.submit(key) for key in "132"]
     for key in "0123":
         world.wait_until_left(key)
-    assert tasks_of(world) == (3, 1, 0)
+    eventually(lambda: tasks_of(world) == (3, 1, 0))
     bank.may_end.set()
     for answer in answers:
         answer.get(timeout=TIMEOUT)
@@ -200,7 +201,7 @@ def test_give_up_after_removes_a_task_that_waits(world):
     assert (first.get(timeout=TIMEOUT), bank.log) == ("None", ["refund", "pay bob"])
 
 
-@pytest.mark.parametrize(("timeout", "attempt_timeout"), [("200ms", None), ("1h", "200ms")])
+@pytest.mark.parametrize(("timeout", "attempt_timeout"), [("200ms", None), ("1h", "200ms"), ("200ms", "1h")])
 def test_a_timeout_ends_a_try(world, timeout, attempt_timeout):
     bank = Bank(world, timeout=timeout)
     world.start(paying(bank, attempts=1, attempt_timeout=attempt_timeout))
@@ -346,3 +347,175 @@ def test_a_local_actor_runs_the_task_in_place(node):
 
     with LocalActor(Order) as order:
         assert order.ask(Order.run) == 42
+
+
+def test_a_cancel_waits_for_the_run_of_a_task_that_a_deploy_has_turned_into_a_function(world):
+    bank = Bank(world)
+    world.start(paying(bank))
+    answer = world.submit()
+    eventually(lambda: "ada" in bank.runs)
+    world.wait_until_left()
+    bank.pay = bank.pay.defined
+    world.address().cancel()
+    bank.wait_until_stopping("ada")
+    bank.may_end.set()
+    assert (answer.get(timeout=TIMEOUT), bank.log) == ("CallCancelled True", ["pay ada", "refund"])
+
+
+@pytest.mark.parametrize("change", ["name", "module"])
+def test_a_call_replaces_its_waiting_task_once_a_deploy_has_moved_the_function(node, change):
+    world = World(node, is_async=False)
+
+    def pay() -> str:
+        return "paid"
+
+    pay.__name__ = pay.__qualname__ = f"moved_{change}"
+    pay.__module__ = "old.test_task_steps"
+    functions = [Cluster(node_id="unused").task(pay)]
+    pay.__module__ = "new.test_task_steps"
+    moved = node.task(name="renamed" if change == "name" else None)(pay)
+    world.start(lambda call: step(call, "pay", functions[-1], attempts=1))
+    answer = world.submit()
+    world.wait_until_left()
+    functions.append(moved)
+    assert answer.get(timeout=TIMEOUT) == "paid"
+    assert not any(each.waiting for each in node.status().tasks if each.name == functions[0].name)
+
+
+def test_a_requeue_does_not_repeat_a_run_that_has_succeeded_after_the_skip(node):
+    world = World(node, is_async=False)
+    bank = Bank(world)
+
+    async def story(call):
+        await step(call, "pay", bank.pay, call.key)
+        await call.step("ship")
+
+    world.start(story)
+    world.send()
+    eventually(lambda: "ada" in bank.runs)
+    world.wait_until_left()
+    operator = node.actor_operator(world.name)
+    operator.skip(key="ada")
+    bank.wait_until_stopping("ada")
+    bank.may_end.set()
+    eventually(lambda: tasks_of(world) == (0, 0, 0) and world.status.dead_letters)
+    operator.requeue(key="ada")
+    eventually(lambda: world.done)
+    assert bank.log == ["pay ada"]
+
+
+@pytest.mark.parametrize("passes_error_on", [False, True])
+def test_a_call_ends_only_after_the_run_of_a_step_that_it_has_cancelled(node, passes_error_on):
+    world = World(node, is_async=True)
+    bank = Bank(world)
+
+    async def story(call):
+        payment = asyncio.create_task(call.node.step("pay", bank.pay, "ada"))
+        await call.node.step("check", lambda: bool(eventually(lambda: "ada" in bank.runs)))
+        payment.cancel()
+        await asyncio.wait([payment])
+        if passes_error_on:
+            raise Declined
+
+    world.start(story)
+    answer = world.submit()
+    bank.wait_until_stopping("ada")
+    assert world.status.waiting == 1
+    bank.may_end.set()
+    with pytest.raises(HandlerFailed) if passes_error_on else contextlib.nullcontext():
+        answer.get(timeout=TIMEOUT)
+    assert bank.log == ["pay ada"]
+
+
+def test_a_local_actor_with_plain_methods_runs_an_async_task(node):
+    @node.task(name="halve")
+    async def halve(number: int) -> int:
+        await asyncio.sleep(0)
+        return number // 2 if current_run().name == "halve" else 0
+
+    class Order(ClusterActor[None]):
+        def run(self) -> int:
+            return self.node.step("halve", halve, 42)
+
+    with LocalActor(Order) as order:
+        assert order.ask(Order.run) == 21
+
+
+def test_an_operator_sees_the_step_that_waits_for_a_task(node):
+    world = World(node, is_async=False)
+    bank = Bank(world)
+    world.start(paying(bank))
+    answer = world.submit()
+    eventually(lambda: "ada" in bank.runs)
+    operator = node.actor_operator(world.name)
+    page = operator.waits()
+    assert [(each["key"], each["kind"], each["name"], each["until"]) for each in page["waits"]] == [("ada", "step", "pay", None)]
+    assert [(each["kind"], each["name"]) for each in operator.show(key="ada")["waits"]] == [("step", "pay")]
+    assert world.address().waiting_for() == []
+    bank.may_end.set()
+    answer.get(timeout=TIMEOUT)
+
+
+def test_a_task_whose_result_cannot_be_stored_does_not_run_again(node):
+    world = World(node, is_async=False)
+    runs = []
+
+    @task_of(world)
+    def pay() -> int:
+        runs.append(1)
+        return object()
+
+    world.start(lambda call: step(call, "pay", pay), backoff="10ms")
+    world.send()
+    eventually(lambda: "can't be stored" in (world.status.last_error or "") or len(runs) > 1)
+    assert runs == [1]
+
+
+def test_a_task_that_an_operator_cancels_counts_as_a_failed_try(node):
+    world = World(node, is_async=False)
+    bank = Bank(world)
+    bank.error = ConnectionError()
+    world.start(paying(bank, attempts=1))
+    answer = world.submit()
+    eventually(lambda: "ada" in bank.runs)
+    first = bank.runs["ada"]
+    bank.pay.get_result(first.id).cancel()
+    bank.wait_until_stopping("ada")
+    bank.may_end.set()
+    assert (answer.get(timeout=TIMEOUT), bank.runs["ada"] is first) == ("GaveUp False", True)
+
+
+def test_steps_whose_tasks_share_a_key_run_one_after_the_other(node):
+    world = World(node, is_async=False)
+    bank = Bank(world)
+    world.start(lambda call: step(call, "pay", bank.pay.using(key="account"), call.key))
+    answers = [world.submit("bob")]
+    eventually(lambda: "bob" in bank.runs)
+    answers.append(world.submit())
+    world.wait_until_left()
+    eventually(lambda: tasks_of(world) == (1, 1, 0))
+    bank.may_end.set()
+    for answer in answers:
+        answer.get(timeout=TIMEOUT)
+    assert bank.log == ["pay bob", "pay ada"]
+
+
+def test_a_failed_try_calls_no_failure_hook():
+    with LocalCluster(1, request_timeout=TIMEOUT) as cluster:
+        world = World(cluster["n1"], is_async=False)
+        failed = []
+
+        @world.node.on_task_failed
+        def note(failure):
+            failed.append(failure.id)
+
+        @task_of(world, retries=0)
+        def pay() -> None:
+            raise ConnectionError
+
+        world.start(lambda call: step(call, "pay", pay, attempts=1))
+        with pytest.raises(HandlerFailed):
+            world.submit().get(timeout=TIMEOUT)
+        pay.using(id="plain").enqueue()
+        eventually(lambda: "plain" in failed)
+        assert failed == ["plain"]
