@@ -18,6 +18,7 @@ from coterie.actors.messages import Request
 from coterie.actors.runtime import LightFuture, WhenDone
 from coterie.proto.client_names import is_client
 from coterie.proto.packing import pack
+from coterie.sdk.first_use import on_first_use
 from coterie.state.messages import StateRead
 from coterie.state.ownership import ASK_BEFORE, CLIENTS_ASK_BEFORE, MARGIN, Owned
 
@@ -131,6 +132,16 @@ class HolderLease:
         return now < self.until
 
 
+def disturbance[T](create: Callable[[], T]) -> T:
+    """Declare a flag or a future of an item, whose first use ends `Item.is_calm`."""
+
+    def disturb(item: Item) -> T:
+        item.is_calm = False
+        return create()
+
+    return on_first_use(disturb)
+
+
 class Item:
     """A lock, a run or an attempt, from the request for it to its end.
 
@@ -141,13 +152,20 @@ class Item:
         gone: Resolved at the same moment, for callbacks.
         over: The application has finished with it, so it can no longer be lost.
         starting: While the grant waits for a lease that lasts long enough: gets True to begin the work, or False if the item is lost.
+        is_calm: No `disturbance` exists yet, so none is set. Most attempts end like that, and never pay for one.
     """
+
+    lost: threading.Event = disturbance(lambda: threading.Event())  # noqa: PLW0108 - gevent may replace the class later.
+    gone: LightFuture = on_first_use(lambda _: LightFuture())
 
     def __init__(self, owned: Owned, ttl: float, now: Callable[[], float], lost: threading.Event | None = None) -> None:
         self.owned, self.ttl, self._now = owned, ttl, now
         self.lease = HolderLease(ttl, now())
         self.token, self.limit = 0, math.inf
-        self.lost, self.gone, self.why = lost if lost is not None else threading.Event(), LightFuture(), ""
+        self.is_calm = lost is None
+        if lost is not None:
+            self.lost = lost
+        self.why = ""
         self.over = False
         self.starting: Callable[[bool], object] | None = None
         self.question: LightFuture | None = None  # This is the latest question to the node, until its answer arrives.
@@ -156,7 +174,7 @@ class Item:
     @property
     def valid(self) -> bool:
         """Whether this process certainly holds the item now. Costs no I/O."""
-        return not self.lost.is_set() and self._now() < min(self.lease.until, self.limit)
+        return (self.is_calm or not self.lost.is_set()) and self._now() < min(self.lease.until, self.limit)
 
 
 class LostFlag(Flag):
@@ -227,6 +245,11 @@ class Holder:
             self._plan(item)
         else:
             self.verify(item)
+
+    def watch(self, item: Item) -> None:
+        """Like `hold`, for an item that has its token, and whose work may have begun."""
+        self._items[item] = None
+        self._plan(item)
 
     def _plan(self, item: Item) -> None:
         if is_client(item.owned.process):

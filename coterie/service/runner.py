@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import inspect
 import random
 import time
 from collections.abc import Sequence
@@ -27,6 +26,7 @@ from coterie.taskqueue.jobs.job import Job
 from coterie.taskqueue.jobs.runs import JobRuns
 from coterie.taskqueue.tasks.attempts import Attempt
 from coterie.taskqueue.tasks.invocation import Definition, Invocation
+from coterie.taskqueue.tasks.lanes import Lane
 from coterie.taskqueue.tasks.runs import TaskRuns
 from coterie.taskqueue.tasks.waits import ON_FOREIGN_WAIT
 from coterie.transport.logs import Log
@@ -36,6 +36,7 @@ if TYPE_CHECKING:
 
 STALL: Final = 4.0  # seconds for which all shared threads are busy before `_ForeignWait` has an effect
 LEAVE_TIMEOUT: Final = 3.0  # seconds to report the endings when the process stops, in addition to the grace periods
+_NO_PROGRESS: Final = Progress(0)
 
 
 class Place(Protocol):
@@ -44,7 +45,7 @@ class Place(Protocol):
     def start(self, execution: Execution, invocation: Invocation, ended: Ended) -> None:
         """Begin the call, and call `ended` exactly once. Or raise, and never call it.
 
-        `invocation.run` follows the futures of `execution`. A place that can end a function by force follows them too.
+        A place that can end a function by force follows the futures of `execution`. See also `places.Following`.
         """
 
     def close(self) -> None:
@@ -67,7 +68,9 @@ class HandOver:
 
 
 class _Ended(NamedTuple):
-    execution: Execution
+    """A job's function has ended, or the last one of a lane."""
+
+    work: Execution | Lane
     ending: Ending
 
 
@@ -96,10 +99,11 @@ class _Reporter:
 
     def __init__(self, attempt: Attempt, ref: Ref[RunnerMessage]) -> None:
         self.attempt, self._ref = attempt, ref
-        self._latest, self._sent = Progress(0), False
+        self._latest, self._sent = _NO_PROGRESS, False
 
     def __call__(self, progress: Progress) -> None:
         self._latest = progress
+        self.attempt.is_calm = False  # The lane then ends with this attempt, so the runner gets the progress before the ending.
         if not self._sent and not self._ref.started_before_fork:
             self._sent = True
             self._ref.send(self)
@@ -129,7 +133,7 @@ class RunnerActor(Actor[RunnerMessage]):
         self._foreign_waits: set[object] = set()  # each adds one to `task_threads`
         self._node_ref = ref
         self._definitions: dict[tuple[str, str], Definition] = {}  # by kind and name
-        self._starting: list[tuple[Execution, Invocation]] = []  # until `flush`
+        self._starting: list[tuple[Execution, Invocation, Ended]] = []  # until `flush`
         holder = HolderPorts(clock.now, lambda message: ref.ask(message, block=False), self.when_done)
         self._runner = Runner(holder, RunnerPorts(time.time, random.Random().random, self._start, signals.server_is_stopping))
         self._jobs: JobRuns | None = None  # a source begins with its first function
@@ -146,13 +150,14 @@ class RunnerActor(Actor[RunnerMessage]):
     def on_stop(self) -> None:
         with contextlib.suppress(ValueError):
             ON_FOREIGN_WAIT.remove(self._waits_elsewhere)
+        self._close_lanes()
         self._runner.stop()
         for place in self._places.values():
             place.close()
 
     def on_receive(self, message: RunnerMessage) -> object:
         if isinstance(message, _Ended):
-            self._runner.ended(*message)
+            self._process_end(*message)
         elif isinstance(message, TaskChanges) and self._tasks is not None:
             self._tasks.changed(message)
         elif isinstance(message, OwnedChanges) and self._jobs is not None:
@@ -165,6 +170,7 @@ class RunnerActor(Actor[RunnerMessage]):
         elif isinstance(message, (_Waits, _Reporter, _ForeignWait)):
             self._note(message)
         elif isinstance(message, _Confirm):
+            self._close_lanes()
             self._runner.holder.confirm(message.item, self.reply_to or LightFuture())
             return LATER
         elif isinstance(message, Leave):
@@ -175,6 +181,17 @@ class RunnerActor(Actor[RunnerMessage]):
             self._runner.hand_over(self.reply_to or LightFuture())
             return LATER
         return None
+
+    def _process_end(self, work: Execution | Lane, ending: Ending) -> None:
+        if isinstance(work, Lane):
+            assert self._tasks is not None
+            self._tasks.ended(work, ending)
+        else:
+            self._runner.ended(work, ending)
+
+    def _close_lanes(self) -> None:
+        if self._tasks is not None:
+            self._tasks.close_lanes()
 
     def _note(self, message: _Waits | _Reporter | _ForeignWait) -> None:
         assert self._tasks is not None
@@ -214,7 +231,7 @@ class RunnerActor(Actor[RunnerMessage]):
                 self._tasks.set_pool(THREADS, self._task_threads)
                 ON_FOREIGN_WAIT.append(self._waits_elsewhere)
             options = _in_this_process(definition.options, children)
-            self._tasks.add(options._replace(on_loop=inspect.iscoroutinefunction(definition.defined) and not options.process))
+            self._tasks.add(options._replace(on_loop=definition._is_async and not options.process))
         if children is not None and _wants_child(definition):
             self._places[f"child {kind}"] = children.pool(kind, lambda slots: self.ref.send(_Resized(slots)))
 
@@ -226,39 +243,44 @@ class RunnerActor(Actor[RunnerMessage]):
 
     def _start(self, execution: Execution) -> None:
         shutdown.watch_server()  # the application may have imported it after the start
-        call = execution.call
-        definition = self._definitions[call.kind, call.name]
-        invocation = Invocation(definition, call, execution, self._confirm, execution.judge, execution.source.log)
-        execution.stopping.on_done(invocation.run.stopping.set)
-        execution.interrupted.on_done(invocation.run._cancel)
+        lane = execution.lane if isinstance(execution, Attempt) else None
+        invocation = self._invocation(self._definitions[execution.call.kind, execution.call.name], execution, lane)
+        self._starting.append((execution, invocation, partial(self._ended, lane or execution)))
+
+    def _invocation(self, definition: Definition, execution: Execution, lane: Lane | None) -> Invocation:
+        """Prepare a call, in any thread."""
+        invocation = Invocation(definition, execution.call, execution, self._confirm, execution.judge, execution.source.log)
+        run = invocation.run
+        execution.show_in(run)
         if isinstance(execution, Attempt):
-            assert not isinstance(definition, Job)
+            assert not isinstance(definition, Job) and lane is not None
+            invocation.following = partial(self._following, definition, lane)
             execution.on_last_timeout = partial(definition._failed_outside, execution.task)
-            invocation.run._on_progress = _Reporter(execution, self.ref)
-            invocation.run._on_wait = partial(self._waits, execution)
-            execution.wanted = invocation.run._wanted
-            execution.polled = invocation.run._polled
-        self._starting.append((execution, invocation))
+            run._on_progress = _Reporter(execution, self.ref)
+            run._on_wait = partial(self._waits, execution)
+            execution.wanted = run._wanted
+            execution.polled = run._polled
+        return invocation
 
     def _start_together(self) -> None:
         starting, self._starting = self._starting, []
-        for execution, invocation in starting:
-            self._start_call(execution, invocation)
+        for each in starting:
+            self._start_call(*each)
 
-    def _start_call(self, execution: Execution, invocation: Invocation, checked: LightFuture | None = None) -> None:
+    def _start_call(self, execution: Execution, invocation: Invocation, ended: Ended, checked: LightFuture | None = None) -> None:
         """Start a call once the numbers of its types have passed their check."""
         definition = invocation.definition
         try:
             if checked is None and not isinstance(definition, Job) and (check := definition._pending_check(self._node_ref)) is not None:
-                self.when_done(check, partial(self._start_call, execution, invocation))
+                self.when_done(check, partial(self._start_call, execution, invocation, ended))
             elif checked is not None and isinstance(checked.error, InvalidRequest):
-                self._ended(execution, invocation.refused(checked.error))
+                ended(invocation.refused(checked.error))
             elif checked is not None and isinstance(checked.error, Exception):
-                self._ended(execution, invocation.not_started(checked.error))
+                ended(invocation.not_started(checked.error))
             else:
-                self._place_of(invocation).start(execution, invocation, partial(self._ended, execution))
+                self._place_of(invocation).start(execution, invocation, ended)
         except Exception as error:  # noqa: BLE001 - for example, the system refused to create a thread
-            self._ended(execution, invocation.not_started(error))
+            ended(invocation.not_started(error))
 
     def _place_of(self, invocation: Invocation) -> Place:
         if _wants_child(invocation.definition) and (pool := self._places.get(f"child {invocation.call.kind}")) is not None:
@@ -267,10 +289,15 @@ class RunnerActor(Actor[RunnerMessage]):
 
     # -- in the place of a function ---------------------------------------------------------------------------------------------
 
-    def _ended(self, execution: Execution, ending: Ending) -> None:
-        self.ref.send(_Ended(execution, ending))
+    def _following(self, definition: Definition, lane: Lane, ending: Ending) -> tuple[Attempt, Invocation] | None:
+        attempt = None if self.ref.started_before_fork else lane.advance(ending)  # A forked child runs none of its parent's tasks.
+        return None if attempt is None else (attempt, self._invocation(definition, attempt, lane))
+
+    def _ended(self, work: Execution | Lane, ending: Ending) -> None:
+        self.ref.send(_Ended(work, ending))
 
     def _waits(self, attempt: Attempt, name: str) -> None:
+        attempt.is_calm = False  # See `_Reporter`.
         if not self.ref.started_before_fork:  # the function has forked, and its share is in the parent
             self.ref.send(_Waits(attempt, name))
 

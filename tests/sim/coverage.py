@@ -192,6 +192,7 @@ TASKS: Final = {
         "reserved tasks called",
         "reserved tasks handed back",
         "slow tasks among tiny ones",
+        "tasks that follow in a lane",
     ),
 }
 

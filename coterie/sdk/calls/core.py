@@ -10,13 +10,16 @@ import enum
 import math
 from collections.abc import Callable
 from functools import partial
-from typing import Final, Literal, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple, Protocol
 
 from coterie.actors.runtime import LightFuture
-from coterie.sdk.holder import Flag, Holder, HolderPorts, Item
+from coterie.sdk.holder import Flag, Holder, HolderPorts, Item, disturbance
 from coterie.state.ownership import Owned
 from coterie.state.tasks.commands import CHILDREN, THREADS, Outcome, TaskRecord
 from coterie.transport.logs import Log
+
+if TYPE_CHECKING:
+    from coterie.sdk.calls.run import Run
 
 
 class TaskOptions(NamedTuple):
@@ -109,18 +112,20 @@ class Execution(Item):
     """One run of a job, or one attempt of a task, in this process."""
 
     call: Call  # The source sets the call once the cluster has granted the execution.
+    lost = disturbance(Flag)
+    stopping: LightFuture = disturbance(LightFuture)  # This future resolves when the function should end soon.
+    # This future resolves when the function should end now, which cancels a coroutine. It implies `stopping`.
+    interrupted: LightFuture = disturbance(LightFuture)
+    # This future resolves if the function still runs when its grace period ends. It implies `interrupted`.
+    cut_off: LightFuture = disturbance(LightFuture)
 
     def __init__(self, source: Source, owned: Owned, ttl: float, now: Callable[[], float], grace: float) -> None:
-        super().__init__(owned, ttl, now, Flag())
+        super().__init__(owned, ttl, now)
         self.source = source
         self.phase = LocalPhase.GRANTED
         self.grace = grace  # The function has this many seconds to finish when its process stops.
         self.grace_until = math.inf
-        self.stopping = LightFuture()  # This future resolves when the function should end soon.
-        # This future resolves when the function should end now, which cancels a coroutine. It implies `stopping`.
-        self.interrupted = LightFuture()
-        # This future resolves if the function still runs when its grace period ends. It implies `interrupted`.
-        self.cut_off = LightFuture()
+        self._run: Run | None = None
         self._verdicts: dict[str, Ending | None] = {}  # The verdicts are in a dict, because `setdefault` is atomic across threads.
 
     @property
@@ -135,16 +140,28 @@ class Execution(Item):
         """Return whether to call the function. An event loop asks just before."""
         return True
 
+    def show_in(self, run: Run) -> None:
+        """Pass requests to stop on to the `Run` of the function, before it is called."""
+        self._run = run  # The run is set first, so that a request from another thread at this moment is not lost.
+        if not self.is_calm and self.stopping.done:
+            run.stopping.set()
+            if self.interrupted.done:
+                run._cancel()
+
     def warn(self) -> None:
         """Ask the function to end soon."""
         if not self.stopping.done:
             self.stopping.set()
+            if self._run is not None:
+                self._run.stopping.set()
 
     def stop(self) -> None:
         """Ask the function to end now."""
         self.warn()
         if not self.interrupted.done:
             self.interrupted.set()
+            if self._run is not None:
+                self._run._cancel()
 
     def judge(self, own: Ending) -> Ending | None:
         """Return the ending that overrules the function's `own`, or None if that stands.
@@ -152,6 +169,8 @@ class Execution(Item):
         This is the only place that decides. The function's thread asks before it tells hooks, spans and signals, and the runner asks at a
         timeout and before it reports. The first question settles the answer for all.
         """
+        if self.is_calm and own.outcome is Outcome.SUCCEEDED and not own.warned and (self.limit == math.inf or self._now() < self.limit):
+            return self._verdicts.setdefault("first", None)  # No rule overrules such a success, and asking them would create the futures.
         verdict = self._settle("first", partial(self._overrule, own))
         if verdict is None and own.outcome in FAILURES:  # A hook may fail after the function has succeeded.
             return self._settle("failure", self._excuse)
@@ -264,11 +283,19 @@ class Runner:
 
     def take(self, execution: Execution) -> None:
         """Accept a grant. `Source.begin` follows as soon as the lease lasts long enough."""
+        self._add(execution)
+        self.holder.hold(execution, execution.call.token, partial(self._held, execution))
+
+    def watch(self, execution: Execution) -> None:
+        """Accept a grant whose lease the source has checked itself. No `begin` follows."""
+        self._add(execution)
+        self.holder.watch(execution)
+
+    def _add(self, execution: Execution) -> None:
         self._open[execution] = None
         if self.leaving:
             execution.grace_until = self.now() + execution.grace
         execution.gone.on_done(partial(self._lost, execution))
-        self.holder.hold(execution, execution.call.token, partial(self._held, execution))
 
     def _held(self, execution: Execution, held: bool) -> None:
         if held and execution.valid:
@@ -278,11 +305,15 @@ class Runner:
 
     def start(self, execution: Execution) -> None:
         """Call the function."""
+        self.note_running(execution)
+        self.ports.start(execution)
+
+    def note_running(self, execution: Execution) -> None:
+        """Count a function as running until `ended`."""
         execution.phase = LocalPhase.RUNNING
         self._working += 1
         if self._working > 1:
             self.crowded_until = math.inf
-        self.ports.start(execution)
 
     def _lost(self, execution: Execution) -> None:
         execution.stop()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import contextvars
 import queue
 import threading
@@ -27,6 +26,8 @@ IDLE_TIME: Final = 5.0  # A thread ends after this many seconds without work, wh
 LONG_WAIT: Final = 0.02  # Once a call has waited this many seconds, idle threads wake together instead of one after the other.
 
 Ended = Callable[[Ending], object]  # Any thread may call an `Ended` callback.
+# A place asks this with the ending of a call. If another call of the same lane follows, the place performs it, and `Ended` waits for that.
+type Following = Callable[[Ending], tuple[Execution, Performer] | None]
 
 
 class Performer(Protocol):
@@ -34,6 +35,7 @@ class Performer(Protocol):
 
     call: Call
     run: Run
+    following: Following
 
     def perform(self, loop: EventLoop) -> Ending: ...
 
@@ -61,7 +63,7 @@ _Bell = queue.SimpleQueue[None]  # Each idle thread waits on its own bell.
 
 
 class ThreadPool:
-    """Runs each call in an idle thread, or in a new one.
+    """Runs each lane of calls in an idle thread, or in a new one.
 
     A thread takes the next call without sleeping, so short calls share few wake-ups. Before it begins a call, it wakes another thread for
     those that still wait. So no call waits for the end of another.
@@ -140,14 +142,26 @@ class ThreadPool:
         except BaseException:  # This thread is being ended while it starts another (see `_serve`), so it puts the call back.
             self._calls.appendleft((invocation, ended, since))
             raise
-        forks.end_if_inherited()
-        with self._watch.running(invocation.run.name) if self._watch is not None else contextlib.nullcontext():
-            ending = invocation.perform(self._loop)
+        ending = self._perform_lane(invocation)
         # The thread announces itself before it reports the ending, so that the next task needs no new thread.
         # It takes no lock, because the function may have forked.
         self._coming.add(bell)
         ended(ending)  # In a forked child, `ended` raises, so the child takes none of its parent's calls.
         return True
+
+    def _perform_lane(self, invocation: Performer) -> Ending:
+        """Perform a call and those that follow it. Returns the ending of the last one."""
+        forks.end_if_inherited()
+        while True:
+            if self._watch is None:
+                ending = invocation.perform(self._loop)
+            else:
+                with self._watch.running(invocation.run.name):
+                    ending = invocation.perform(self._loop)
+            if (following := invocation.following(ending)) is None:
+                return ending
+            execution, invocation = following
+            execution.enter()
 
     def _sleep(self, bell: _Bell) -> bool:
         """Wait until a call needs this thread. Returns False if the thread should end."""
@@ -221,7 +235,10 @@ class OnEventLoop:
             ending = future.result()
         except BaseException as error:  # noqa: BLE001 - The call was cancelled before its first step, or its loop has ended.
             ending = invocation.failed(error)
-        ended(ending)
+        if (following := invocation.following(ending)) is None:
+            ended(ending)
+        else:
+            self._calls.put((*following, ended))
 
     def close(self) -> None:
         self._calls.put(None)

@@ -8,13 +8,14 @@ import time
 from collections import deque
 from collections.abc import Callable, Mapping
 from contextvars import ContextVar
-from datetime import datetime
+from datetime import UTC, datetime
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Final
 
 from coterie.actors.errors import InvalidRequest, RunLost
 from coterie.actors.runtime import clock
 from coterie.sdk.calls import signals
+from coterie.sdk.first_use import on_first_use
 from coterie.sdk.holder import Flag, Item, LostFlag
 from coterie.state import work_origin
 from coterie.state.tasks.commands import MAX_SHORT, Progress
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
 
 TIMEOUT_MARGIN: Final = 0.1  # A failed function stops waiting for a signal this many seconds before its timeout.
 MAX_WANTED: Final = 100  # A waiting function offers its slot to at most this many tasks.
+_NO_HEADERS: Final[Mapping[str, str]] = MappingProxyType({})
 
 
 class _Stopping(Flag):
@@ -60,13 +62,17 @@ class Run:
         headers: The headers with which the task was enqueued. A job has none.
     """
 
-    def __init__(self, name: str, due: datetime, attempt: int, token: int, item: Item, confirm: Callable[[Item], bool]) -> None:
-        self.id, self.due, self.attempt, self.token = name, due, attempt, token
-        self._lost, self._stopping = LostFlag(item, confirm), _Stopping()
+    due: datetime = on_first_use(lambda run: due_of(run._call))
+    stopping: Flag = on_first_use(lambda run: run._stopping)
+    _stopping: _Stopping = on_first_use(lambda run: run._create_stopping())
+
+    def __init__(self, name: str, attempt: int, token: int, item: Item, confirm: Callable[[Item], bool]) -> None:
+        self.id, self.attempt, self.token = name, attempt, token
+        self._lost = LostFlag(item, confirm)
         self.lost: Flag = self._lost
-        self.stopping: Flag = self._stopping
+        self._has_stopping = False  # This is true once `_stopping` exists. Most functions never look at it.
         self.name = ""
-        self.headers: Mapping[str, str] = MappingProxyType({})
+        self.headers: Mapping[str, str] = _NO_HEADERS
         self._item = item
         self._call: Call | None = None  # This is None when the application calls a task directly, like a plain function.
         self._on_progress: Callable[[Progress], object] = lambda progress: None
@@ -115,10 +121,14 @@ class Run:
         short = text[:MAX_SHORT].encode(errors="replace").decode()
         self._on_progress(Progress(_amount("done", done), None if total is None else _amount("total", total), short))
 
+    def _create_stopping(self) -> _Stopping:
+        self._has_stopping = True
+        return _Stopping()
+
     @property
     def _warned(self) -> bool:
         """Whether the function has learnt that it should stop. See `Ending.warned`."""
-        return self._lost.seen or self._stopping.seen or (self._cancelled and self._cancel_function is not None)
+        return self._lost.seen or (self._has_stopping and self._stopping.seen) or (self._cancelled and self._cancel_function is not None)
 
     def _conclude(self, raised: bool) -> bool:
         """Return whether the outcome of the function, which has ended, is the ending.
@@ -154,6 +164,10 @@ class Run:
         if self._cancel_function is not None:
             with contextlib.suppress(RuntimeError):  # The application may have closed its event loop.
                 self._cancel_function()
+
+
+def due_of(call: Call) -> datetime:
+    return datetime.fromtimestamp(call.due // 1000, UTC).replace(microsecond=call.due % 1000 * 1000)
 
 
 def _amount(name: str, value: object) -> float:

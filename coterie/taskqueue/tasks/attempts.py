@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from coterie.actors.runtime import LightFuture, presence
 from coterie.sdk.calls.core import STOPPED, Call, Ending, Execution, Source, TaskOptions
+from coterie.sdk.holder import disturbance
 from coterie.state.ownership import Owned
 from coterie.state.tasks.commands import Outcome, Progress, TaskRecord
+
+if TYPE_CHECKING:
+    from coterie.taskqueue.tasks.lanes import Lane
 
 FROZE: Final = 0.5  # If this process notices a timeout more than this many seconds late, it concludes that it was frozen.
 # Without the pause, the task would keep returning to a process that still takes tasks.
@@ -18,6 +22,9 @@ POSTPONED: Final = Ending(Outcome.POSTPONED, after=1.0)
 
 class Attempt(Execution):
     """One attempt of a task in this process. `LocalPhase` says where it is."""
+
+    forced: LightFuture = disturbance(LightFuture)  # This future resolves when the attempt is cancelled with `force`.
+    lane: Lane | None = None  # The attempt is the first one of this lane. Only `RunnerPorts.start` may read it.
 
     def __init__(self, source: Source, task: TaskRecord, options: TaskOptions) -> None:
         run = task.run
@@ -30,11 +37,13 @@ class Attempt(Execution):
         self.options = options
         self.token = run.token
         self.call = Call("task", task.name, task.id, task.due, task.attempt, run.token, task, options)
-        self.forced = LightFuture()  # This future resolves when the attempt is cancelled with `force`.
         # This callback gets the error if a timeout fails the task permanently.
         self.on_last_timeout: Callable[[str], object] = lambda error: None
         self.expires = math.inf  # The function must not be called from this time on, in milliseconds since the epoch.
-        self.since = -math.inf  # The attempt became QUEUED, or later RUNNING, at this time.
+        self.since = -math.inf  # The attempt became RUNNING at this time.
+        self.queued_until = -math.inf  # A QUEUED attempt is handed back at this time.
+        # This is false while the runner and its holder don't know the attempt. Its lease then certainly lasts beyond `queued_until`.
+        self.is_watched = False
         self.waits = 0  # The function waits for this many other tasks.
         self.wanted: Collection[str] = ()  # `wanted` and `polled` belong to the attempt's `Run`, and the function's threads change them.
         self.polled: Collection[str] = ()
@@ -54,7 +63,7 @@ class Attempt(Execution):
         return self.options.on_loop and self.working and not self._entry
 
     def enter(self) -> bool:
-        entered = self._entry.setdefault(None, not self.has_expired)
+        entered = self._entry.setdefault(None, self.expires == math.inf or not self.has_expired)
         # The function may kill this process before any command leaves it. Reserved tasks are too short to pay for the system call.
         if entered and not (self.noted or self.assignment.reserved):
             presence.note_begun(self.owned.process, self.task.id, self.token)
@@ -95,5 +104,8 @@ class Attempt(Execution):
     def untie(self) -> None:
         """Let an attempt that is over be freed without the garbage collector."""
         if not self.working:
-            self.gone.drop_callbacks()
-            self.interrupted.drop_callbacks()
+            self._run = None
+            if self.is_watched:
+                self.gone.drop_callbacks()
+            if not self.is_calm:
+                self.interrupted.drop_callbacks()

@@ -11,7 +11,6 @@ import inspect
 import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from datetime import UTC, datetime
 from functools import partial
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, NoReturn
@@ -26,7 +25,8 @@ from coterie.sdk.calls import hooks, signals
 from coterie.sdk.calls.core import Call, Ending
 from coterie.sdk.calls.interruptions import LoopEnded
 from coterie.sdk.calls.loop import EventLoop
-from coterie.sdk.calls.run import CURRENT, Run
+from coterie.sdk.calls.places import Following
+from coterie.sdk.calls.run import CURRENT, Run, due_of
 from coterie.sdk.holder import Item
 from coterie.state.commands import MAX_TEXT
 from coterie.state.tasks.commands import Outcome
@@ -102,11 +102,13 @@ class Invocation:
         self.definition = definition
         self.call = call
         self._log = log
-        due = datetime.fromtimestamp(call.due // 1000, UTC).replace(microsecond=call.due % 1000 * 1000)
-        due = due.astimezone(definition.tz) if isinstance(definition, Job) else due
+        self.following: Following = _nothing_follows
+        self.is_async = inspect.iscoroutinefunction(definition.defined) if isinstance(definition, Job) else definition._is_async
         # The function sees this `Run`.
         # `stopping.set` asks the function to end soon, `_cancel` also cancels a coroutine, and `_on_progress` gets its reports.
-        self.run = Run(call.id, due, call.attempt, call.token, item, confirm)
+        self.run = Run(call.id, call.attempt, call.token, item, confirm)
+        if isinstance(definition, Job):
+            self.run.due = due_of(call).astimezone(definition.tz)
         self.run.name = (call.task and call.task.label) or call.name
         self.run._call = call
         self.run._judge = partial(_ask, judge, forks.count)
@@ -116,10 +118,6 @@ class Invocation:
         self._undecodable: UndecodablePayload | None = None
         if call.task is not None and call.task.headers:
             self.run.headers = MappingProxyType(call.task.headers)
-
-    @property
-    def is_async(self) -> bool:
-        return inspect.iscoroutinefunction(self.definition.defined)
 
     @property
     def _step_codec(self) -> StepCodec | None:
@@ -302,6 +300,10 @@ class Invocation:
         log = self._log.error if last else self._log.warning
         log("%s failed in attempt %d, and %s: %s", str(call), call.attempt, then, text, exc_info=error)
         return Ending(Outcome.REJECTED if isinstance(error, FINAL_FOR_TASKS) else Outcome.RAISED, error=text)
+
+
+def _nothing_follows(ending: Ending) -> None:
+    return None
 
 
 def _is_failure(error: BaseException) -> bool:

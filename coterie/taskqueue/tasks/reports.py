@@ -6,7 +6,7 @@ A short attempt costs one command, which reports its end and so frees its slot. 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
@@ -21,6 +21,7 @@ from coterie.taskqueue.tasks.slots import RETRY_PAUSE
 
 GATHER: Final = 0.002  # The report of an attempt waits this many seconds for other attempts that may end soon.
 SHARE: Final = 0.02  # A report waits this many seconds instead while short tasks stream in, and the reserve keeps the slots busy.
+MOST_SHARED: Final = 42  # At most this many reports wait for `SHARE`. A killed process repeats their tasks.
 MAX_BACKOFF: Final = 600.0  # The back-off grows to at most this many seconds, unless the task's own `backoff` is longer.
 BEGUN_AFTER: Final = 0.1  # An attempt records that it has begun after this many seconds. Shorter attempts save that command.
 PROGRESS_PAUSE: Final = 0.5  # At least this many seconds pass between two commands with the progress of one attempt.
@@ -96,29 +97,31 @@ class Reports:
         attempt.noted = True
         outcome = ending.outcome  # This outcome counts if the process dies before the function ends.
         excuse = "" if outcome is Outcome.RAISED else outcome.cause or outcome.ending
-        self._send(NoteAttempt(attempt.task.id, attempt.token, "overdue", self._runner.milliseconds(), text=excuse))
+        self._send(NoteAttempt(attempt.task.id, attempt.token, "overdue", self._runner.milliseconds(), text=excuse), self._now())
 
-    def end(self, attempt: Attempt, ending: Ending, ahead: int, any_queued: bool) -> None:
-        """Send an ending, together with others if that delays no task. See `Work.ahead`."""
-        task = attempt.task
-        self._young.discard(attempt)
-        if attempt.progress is not None:
-            self._send_note(attempt)
-        # The caller of a lone task may wait for its result, and the next task of a key does wait. So those are sent at once.
-        streams = self._shared < ahead // 3 and len(self.open) > 2 and ending.outcome not in UNCALLED
-        until = self._now()
-        if streams and not (task.key or self._runner.leaving):
-            self._shared += 1
-            until += SHARE
-        elif any_queued:
-            until += GATHER
-        elif self._young:
-            until = self._young_until
-        self._gather_until = min(until, self._gather_until)
+    def room(self) -> int:
+        """Return how many attempts may end before the runner must send their reports."""
+        return MOST_SHARED - self._shared if self._shared < MOST_SHARED else MOST_SHARED
+
+    def end(self, endings: Sequence[tuple[Attempt, Ending]], ahead: int, any_queued: bool) -> None:
+        """Send endings, together with others if that delays no task. See `Work.ahead`."""
+        now = self._now()
         time = self._runner.milliseconds()
-        due = time + int(self._pause(attempt, ending) * 1000)
-        command = EndAttempt(task.id, attempt.token, ending.outcome.ending, ending.data, ending.error, due, time, ending.outcome.cause)
-        self._send(command)
+        # The caller of a lone task may wait for its result, and the next task of a key does wait. So those are sent at once.
+        may_share = len(self.open) > 2 and not self._runner.leaving
+        for attempt, ending in endings:
+            outcome = ending.outcome
+            self._young.discard(attempt)
+            if attempt.progress is not None:
+                self._send_note(attempt)
+            if may_share and self._shared < ahead // 3 and not attempt.task.key and outcome not in UNCALLED:
+                self._shared += 1
+                until = now + SHARE if self._shared < MOST_SHARED else now
+            else:
+                until = now + GATHER if any_queued else self._young_until if self._young else now
+            self._gather_until = min(until, self._gather_until)
+            due = time if outcome is Outcome.SUCCEEDED else time + int(self._pause(attempt, ending) * 1000)
+            self._send(EndAttempt(attempt.task.id, attempt.token, outcome.ending, ending.data, ending.error, due, time, outcome.cause), now)
 
     def _pause(self, attempt: Attempt, ending: Ending) -> float:
         if ending.after is not None or ending.outcome.ending not in ("raised", "postponed"):
@@ -127,26 +130,27 @@ class Reports:
         longest: float = min(backoff * 2 ** min(attempt.task.failures, 32), max(MAX_BACKOFF, backoff))
         return longest * (1 + self._runner.ports.random()) / 2  # The jitter keeps tasks that failed together from returning together.
 
-    def _send(self, command: EndAttempt | NoteAttempt) -> None:
+    def _send(self, command: EndAttempt | NoteAttempt, now: float) -> None:
         """Send a command until the cluster has it, or the attempt's end."""
         if (command.id, command.token) in self.open:
             self._intake.sent()
-            self._outbox.add(command, partial(self._answered, command, self._now()))
+            self._outbox.add(command, partial(self._answered, command, now))
 
     def _answered(self, command: EndAttempt | NoteAttempt, sent: float, outcome: batching.Outcome) -> None:
-        self._intake.answered(sent, self._now())
+        now = self._now()
+        self._intake.answered(sent, now)
         if not isinstance(outcome, bytes):
             self._unsent.append(command)
-            self._wake(self._now() + RETRY_PAUSE)
+            self._wake(now + RETRY_PAUSE)
         elif isinstance(command, EndAttempt):
             self.open.pop((command.id, command.token)).untie()
-            took = min(max(self._now() - sent, SHORTEST_COMMIT), LONGEST_COMMIT)
+            took = min(max(now - sent, SHORTEST_COMMIT), LONGEST_COMMIT)
             self.commit += (took - self.commit) / 16
 
     def resend(self) -> None:
         unsent, self._unsent = self._unsent, []
         for command in unsent:
-            self._send(command)
+            self._send(command, self._now())
 
     def flush(self, any_queued: bool) -> None:
         more_may_end = any_queued or self._young or self._shared

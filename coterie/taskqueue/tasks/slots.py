@@ -24,6 +24,7 @@ from coterie.state.ownership import Owned
 from coterie.state.tasks.commands import CHILDREN, HOOK_PREFIX, LEAVING, THREADS, Work
 from coterie.taskqueue.tasks.attempts import Attempt
 from coterie.taskqueue.tasks.intake import USUAL_STEP, Intake
+from coterie.taskqueue.tasks.lanes import LanePause
 from coterie.transport.logs import Log
 
 RETRY_PAUSE: Final = 0.2  # A command is sent again after this many seconds.
@@ -43,9 +44,11 @@ class Registration:
     running: set[Attempt] = attrs.field(factory=set)
     waited_for: set[str] = attrs.field(factory=set)  # These are the names of all tasks for which the function has ever waited.
     recursive: bool = False  # This is true if the waits in `waited_for` lead back to this name.
-    ahead: int = 0  # This is the size of the reserve (see `Work`). It follows from the `durations` of the attempts since `sampled_at`.
-    durations: list[float] = attrs.field(factory=list)
+    ahead: int = 0  # This is the size of the reserve (see `Work`). It follows from the attempts since `sampled_at`.
+    sampled: int = 0  # This many attempts have ended since then, and they took `sampled_seconds` in all.
+    sampled_seconds: float = 0.0
     sampled_at: float = -math.inf
+    lane_pause: LanePause = attrs.field(factory=LanePause)
     most: int = USUAL_STEP  # The speed of the node allows this many slots.
     item: Item | None = None  # This item holds the registration's lease. It is None while the process is not registered.
     # The cluster has confirmed this `Work`, stored without the time and the slots of the pool. With None, it must be sent again.
@@ -56,25 +59,29 @@ class Registration:
     warned: bool = False
     recalled: bool = False  # This is true if a task has arrived although this process stops, so the state may have an earlier registration.
 
-    def took(self, seconds: float, commit: float, now: float) -> bool:
-        """Note the duration of an attempt. Returns whether the reserve has changed.
+    def took(self, seconds: float, commit: float, now: float, count: int = 1) -> bool:
+        """Note the duration of `count` attempts. Returns whether the reserve has changed.
 
         A function is short if its attempts take less than the seconds of a `commit`.
         """
         if now > self.sampled_at + SAMPLE_TIME:
-            self.durations = []
-            self.sampled_at = now
-        self.durations.append(seconds)
-        if len(self.durations) < SAMPLE:
+            self.begin_sample(now)
+        self.sampled += count
+        self.sampled_seconds += seconds
+        if self.sampled < SAMPLE:
             return False
-        mean = max(sum(self.durations) / len(self.durations), 1e-6)
-        self.durations = []
-        self.sampled_at = now
+        mean = max(self.sampled_seconds / self.sampled, 1e-6)
+        self.begin_sample(now)
         fits = min(MAX_AHEAD, int(self.options.concurrency * RESERVE * commit / mean)) if mean < commit else 0
         if self.options.limit or self.options.timeout or self.ahead / 3 <= fits < 2 * self.ahead or fits == self.ahead:
             return False  # A small change is not worth the command that it costs.
         self.ahead = fits
         return True
+
+    def begin_sample(self, now: float) -> None:
+        self.sampled = 0
+        self.sampled_seconds = 0.0
+        self.sampled_at = now
 
 
 class Slots:
@@ -119,7 +126,7 @@ class Slots:
 
     def stop_reserving(self, name: str) -> None:
         self.registrations[name].ahead = 0
-        self.registrations[name].durations = []
+        self.registrations[name].begin_sample(self._runner.now())
         self.stirred = True
 
     # -- running functions ------------------------------------------------------------------------------------------------------
@@ -172,13 +179,14 @@ class Slots:
             self._kept.setdefault(attempt, self._runner.milliseconds())
             self.stirred = True
 
-    def release(self, attempt: Attempt, now: float, commit: float) -> None:
+    def release(self, attempt: Attempt, now: float, commit: float, count: int) -> None:
+        """Free the slot in which `count` attempts have run since the start of this one."""
         registration = self.registrations[attempt.task.name]
         registration.running.remove(attempt)
         self._running[attempt.options.pool].remove(attempt)
         if attempt.waits:  # The function has polled a task, and has not seen that task end.
             self.note_waits(attempt)
-        if self._kept.pop(attempt, None) is not None or registration.took(now - attempt.since, commit, now):
+        if self._kept.pop(attempt, None) is not None or registration.took(now - attempt.since, commit, now, count):
             self.stirred = True
 
     def note_waits(self, attempt: Attempt, name: str = "") -> None:

@@ -121,6 +121,7 @@ class Task[**P, R, T]:
         shared = options.shared and (options.process or not any(map(inspect.iscoroutinefunction, wrappers.layers(function))))
         self.options = options._replace(shared=shared, function=fingerprint(function)[:MAX_SHORT])
         self.defined, self.function, self.name = function, body_runs(function), options.name
+        self._is_async = inspect.iscoroutinefunction(function)
         self._given = options  # These are the options without the additions of this class and the hooks.
         self.hooks: Hooks | None = None
         self._node, self._on_commit = node, on_commit
@@ -445,7 +446,8 @@ class TaskDecorator(Protocol):
 def local_run(name: str) -> Run:
     """Return the run of a function that its caller runs itself. It is never lost."""
     item = Item(Owned("task", random_id(), ""), 1.0, clock.now, Flag())
-    run = Run(item.owned.name, datetime.now(UTC), 1, 0, item, lambda item: True)
+    run = Run(item.owned.name, 1, 0, item, lambda item: True)
+    run.due = datetime.now(UTC)
     run.name = name
     return run
 

@@ -139,4 +139,4 @@ class ChargeWorker(Worker):
         self._kernel.note(self._process.id, "returns", (execution.token, ending))
         self._kernel.seen["tries that succeed after a request to stop"] += ending.outcome is Outcome.SUCCEEDED and execution.gone.done
         del self._process.working[execution]
-        self._runner.ended(execution, ending)
+        self._ended(execution, ending)

@@ -19,6 +19,7 @@ from coterie.state.messages import TaskChanges, WatchOwned
 from coterie.state.tasks.commands import CHILDREN, THREADS, Outcome, Progress
 from coterie.taskqueue.jobs.job import Job
 from coterie.taskqueue.jobs.runs import JobRuns
+from coterie.taskqueue.tasks.lanes import Lane
 from coterie.taskqueue.tasks.runs import TaskRuns
 from tests.sim.state.machine import Thread
 from tests.sim.state.workload import Plan
@@ -103,7 +104,7 @@ class Worker:
         self._process, self._kernel, self._world = process, process.kernel, process.world
         self._checks = self._world.truth.tasks
         self.thread, self.log = Thread(process, self._wake, self._flush), _Log()
-        ports = RunnerPorts(self._world.time.time, self._kernel.random.random, self._start, lambda: self.leaving)
+        ports = RunnerPorts(self._world.time.time, self._kernel.random.random, self._start_lane, lambda: self.leaving)
         self._runner = Runner(HolderPorts(clock.now, process.ask, self.thread.when_done), ports)
         self._jobs: Any = None
         self._tasks: Any = None
@@ -113,7 +114,9 @@ class Worker:
         self.functions: list[Function] = []
         self.leaving_since = math.inf
         self.has_left = False
+        self._longest_tiny = self._kernel.random.choice((0.0002, 0.002))  # The shorter functions stay in lanes.
         self.history: list[Function] = []
+        self._lanes: dict[Execution, Lane] = {}  # This holds the lane of each attempt whose function runs.
         self._awaited: set[tuple[str, str]] = set()  # the names of a function and of a task for which it has waited
 
     @property
@@ -175,12 +178,29 @@ class Worker:
 
     # -- the functions ------------------------------------------------------------------------------------------------------------
 
+    def _start_lane(self, execution: Any) -> None:
+        if execution.call.task is not None:
+            self._lanes[execution] = execution.lane
+        self._start(execution)
+
+    def _ended(self, execution: Execution, ending: Ending) -> None:
+        """Continue with the next function of the lane, as a thread does, or tell the runner."""
+        if (lane := self._lanes.pop(execution, None)) is None:
+            self._runner.ended(execution, ending)
+        elif (following := lane.advance(ending)) is not None:
+            self._kernel.seen["tasks that follow in a lane"] += 1
+            self._lanes[following] = lane
+            following.enter()
+            self._start(following)
+        else:
+            self._tasks.ended(lane, ending)
+
     def _start(self, execution: Execution) -> None:
         kernel, process, task = self._kernel, self._process, execution.call.task
         plan = Plan() if task is None else self._world.workload.plans[task.id]
         if plan.version > self.version:
             kernel.seen["tasks not decoded"] += 1
-            self.thread.post(partial(self._runner.ended, execution, Ending(Outcome.UNDECODABLE, error="unknown argument")))
+            self.thread.post(partial(self._ended, execution, Ending(Outcome.UNDECODABLE, error="unknown argument")))
             return
         function = Function(process, execution, plan, kernel.now, self._seconds(plan, task is None))
         if task is not None:
@@ -204,7 +224,7 @@ class Worker:
         kernel, calm = self._kernel, self._world.healing
         match plan.kind:
             case "tiny":
-                return kernel.between(0.0, 0.002)
+                return kernel.between(0.0, self._longest_tiny)
             case "slow":
                 return 2.5
             case "kills":
@@ -247,6 +267,8 @@ class Worker:
         if function.task is not None and self._world.workload.features and kernel.chance(0.2):
             self._tasks.progress(function.execution, Progress(1, 2))
         passed.on_done(answered)
+        if self._tasks is not None:
+            self._tasks.close_lanes()
         self._runner.holder.confirm(function.execution, passed)
 
     def _kill(self, function: Function) -> None:
@@ -308,4 +330,4 @@ class Worker:
         self._kernel.seen["items lost"] += function.execution.lost.is_set()
         self.functions.remove(function)
         del self._process.working[function.execution]
-        self._runner.ended(function.execution, ending)
+        self._ended(function.execution, ending)
