@@ -110,7 +110,9 @@ class Running:
         self._borrowed = borrowed  # A borrowed loop belongs to the application, which may end it.
         self._task: asyncio.Task[None] | None = None
         self._witness: asyncio.Task[None] | None = None
-        self._beginning = loop.call_soon_threadsafe(self._begin, call, began)
+        # The loop needs no waking while one of its tasks runs. With gevent, the running loop alone doesn't prove that.
+        is_awake = asyncio._get_running_loop() is loop and asyncio.current_task() is not None
+        self._beginning = (loop.call_soon if is_awake else loop.call_soon_threadsafe)(self._begin, call, began)
 
     def _begin(self, call: Call, began: Began) -> None:
         TaskFactory.install(self.loop)

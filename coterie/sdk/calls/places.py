@@ -181,7 +181,8 @@ class ThreadPool:
 class OnEventLoop:
     """Runs `async` functions on an event loop.
 
-    One thread starts them all, since finding the loop may wait. It also fails the calls of a loop that has ended.
+    One thread starts the first call of each lane, since finding the loop may wait. It also fails the calls of a loop that has ended.
+    The loop itself starts the calls that follow, each in an asyncio task of its own.
     """
 
     def __init__(self, name: str, loop: EventLoop) -> None:
@@ -230,15 +231,16 @@ class OnEventLoop:
             running.ended.add_done_callback(partial(self._ended, running, invocation, ended))
 
     def _ended(self, running: Running, invocation: Performer, ended: Ended, future: Future[Ending]) -> None:
-        self._running.discard(running)
         try:
             ending = future.result()
         except BaseException as error:  # noqa: BLE001 - The call was cancelled before its first step, or its loop has ended.
             ending = invocation.failed(error)
         if (following := invocation.following(ending)) is None:
+            self._running.discard(running)
             ended(ending)
         else:
-            self._calls.put((*following, ended))
+            contextvars.Context().run(self._begin, *following, ended)
+            self._running.discard(running)  # This comes last, because `_serve` stops watching the loop while nothing runs.
 
     def close(self) -> None:
         self._calls.put(None)

@@ -139,7 +139,7 @@ class Run:
             warned = self._warned
             if raised and (pause := self._take_pause()):
                 time.sleep(pause)
-            if self._item.owned.kind == "task" and clock.now() < self._item.limit:
+            if not self._item.valid and self._item.owned.kind == "task" and clock.now() < self._item.limit:
                 self._lost.verify()  # After a pause of the process, the runner may not know yet that the lease has ended.
             self._overruled = judge(raised, warned)
             self._asked.add(raised)

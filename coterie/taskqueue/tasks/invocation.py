@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from coterie.taskqueue.tasks.task import AnyTask, StepCodec
 
 START_PAUSE: Final = 1.0  # A task that could not be called is tried again after this many seconds.
+_RETURNED: Final = Ending(Outcome.SUCCEEDED)
 
 type Definition = Job | AnyTask
 Judge = Callable[[Ending], Ending | None]  # A `Judge` works like `Execution.judge`.
@@ -48,12 +49,18 @@ class HandBack(Retry):
     """This process lacks the code for a task, but another one may have it."""
 
 
-class _Unwrap(contextlib.AbstractContextManager[None]):
+class _Unwrap:
     """Raises a signal such as `Retry` in place of the task group that has wrapped it."""
+
+    def __enter__(self) -> None:
+        pass
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if error is not None and (meant := meaning(error)) is not error:
             raise meant from None
+
+
+_UNWRAP: Final = _Unwrap()
 
 
 class Scope:
@@ -69,7 +76,7 @@ class Scope:
         task = self._call.task
         is_traced = task is not None and bool(task.headers or TRACING.refresh())
         # Most calls can skip the slow stack of observers.
-        return self._observers() if is_traced or self._around or hooks.INTEGRATIONS else _Unwrap()
+        return self._observers() if is_traced or self._around or hooks.INTEGRATIONS else _UNWRAP
 
     @contextlib.contextmanager
     def _observers(self) -> Iterator[None]:
@@ -82,7 +89,7 @@ class Scope:
                 stack.push(self._note)
                 stack.enter_context(hooks.around(hook, self._run))
             stack.push(self._note)
-            with _Unwrap():
+            with _UNWRAP:
                 yield
 
     def _note(self, kind: object, error: BaseException | None, traceback: object) -> None:
@@ -103,26 +110,29 @@ class Invocation:
         self.call = call
         self._log = log
         self.following: Following = _nothing_follows
-        self.is_async = inspect.iscoroutinefunction(definition.defined) if isinstance(definition, Job) else definition._is_async
-        # The function sees this `Run`.
-        # `stopping.set` asks the function to end soon, `_cancel` also cancels a coroutine, and `_on_progress` gets its reports.
-        self.run = Run(call.id, call.attempt, call.token, item, confirm)
-        if isinstance(definition, Job):
-            self.run.due = due_of(call).astimezone(definition.tz)
-        self.run.name = (call.task and call.task.label) or call.name
-        self.run._call = call
-        self.run._judge = partial(_ask, judge, forks.count)
-        self.run._usage = None if call.task is None else signals.subprocess_usage()
-        self._scope = Scope(call, self.run, () if isinstance(definition, Job) else definition.around)
         self._forks = forks.count
         self._undecodable: UndecodablePayload | None = None
+        # The function sees this `Run`.
+        # `stopping.set` asks the function to end soon, `_cancel` also cancels a coroutine, and `_on_progress` gets its reports.
+        run = self.run = Run(call.id, call.attempt, call.token, item, confirm)
+        run.name = (call.task and call.task.label) or call.name
+        run._call = call
+        run._judge = partial(_ask, judge, self._forks)
+        if isinstance(definition, Job):
+            run.due = due_of(call).astimezone(definition.tz)
+            self.is_async = inspect.iscoroutinefunction(definition.defined)
+            self._scope = Scope(call, run, ())
+            return
+        self.is_async = definition._is_async
+        self._scope = Scope(call, run, definition.around)
+        run._usage = signals.subprocess_usage()
         if call.task is not None and call.task.headers:
-            self.run.headers = MappingProxyType(call.task.headers)
+            run.headers = MappingProxyType(call.task.headers)
 
     @property
     def _step_codec(self) -> StepCodec | None:
         """The codec of the outcome, if the task runs for a step."""
-        if isinstance(self.definition, Job) or self.definition.step_codec is None or not self.call.id.startswith(STEP_PREFIX):
+        if not self.call.id.startswith(STEP_PREFIX) or isinstance(self.definition, Job) or self.definition.step_codec is None:
             return None
         return self.definition.step_codec()
 
@@ -313,7 +323,7 @@ def _is_failure(error: BaseException) -> bool:
 def _ask(judge: Judge, forks_before: int, raised: bool, warned: bool) -> Ending | None:
     if forks.count != forks_before:  # The function has forked, and the attempt belongs to the parent.
         return None
-    return judge(Ending(Outcome.RAISED if raised else Outcome.SUCCEEDED, warned=warned))
+    return judge(Ending(Outcome.RAISED if raised else Outcome.SUCCEEDED, warned=warned) if raised or warned else _RETURNED)
 
 
 def _exit(code: object) -> NoReturn:

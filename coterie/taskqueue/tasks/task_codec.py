@@ -353,6 +353,12 @@ class TaskCodec:
             UndecodablePayload: They don't fit this version of the function.
         """
         pairs = list(msgpack.unpackb(data, object_pairs_hook=tuple))
+        if len(pairs) in self._counts:  # Most calls pass plain values for the first parameters. They need none of the rules below.
+            for (name, value), expected in zip(pairs, self._positional, strict=False):
+                if name != expected or type(value) is not bytes:
+                    break
+            else:
+                return tuple([self._decoded(name, value, unknown) for name, value in pairs]), {}
         unset = _take_unset(pairs)
         call = self._call_of(pairs, unknown)
         if unset:
