@@ -37,7 +37,7 @@ from coterie.actors.replication.messages import ProposeCommands
 from coterie.actors.replication.publish_checks import check_timeout
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.futures import succeeded
-from coterie.proto.command import Command, encode_command
+from coterie.proto.command import Command, encode_command, encode_packed
 from coterie.proto.record_batch import Record
 
 # Maps and leases may each have this many unanswered commands. Commands that free something may use as many again.
@@ -77,6 +77,7 @@ class Request:
         ask_at: When to ask that node, if this one can't apply the log.
         has_room: No limit refuses its tasks, so its commit proves that they are stored.
         windowed: It passes the window.
+        is_packed: Its commands have one op, begin their session, and share one record.
         batch: Makes the answer from the last index and all outcomes. None: the request has one command, and gets Applied.
         headers: The trace headers of its record.
         forced: The leader must accept the request although the disks are below their reserve.
@@ -87,7 +88,7 @@ class Request:
     """
 
     done = False  # The publisher reads `done`. It stays false, because every error is of interest.
-    proposed = forced = checked = moves = continues = has_room = windowed = is_portable = False
+    proposed = forced = checked = moves = continues = has_room = windowed = is_portable = is_packed = False
     last = ticket = 0
     batch: Callable[[int, list[bytes | CoterieError]], object] | None = None
     headers: dict[str, str] | None = None
@@ -235,6 +236,8 @@ class Proposals:
 
     def _records(self, request: Request) -> list[Record]:
         origin, ticket, session = self._origin, request.ticket, request.session
+        if request.is_packed and session is not None:
+            return [encode_packed(request.commands[0][0], [data for _, data in request.commands], origin, ticket, session)]
         records: list[Record] = [
             encode_command(op, data, origin, ticket, session, number) for number, (op, data) in enumerate(request.commands, request.first)
         ]
@@ -242,12 +245,12 @@ class Proposals:
 
     # -- outcomes -------------------------------------------------------------------------------------------------------------
 
-    def applied(self, ticket: int, outcome: Outcome) -> bool:
-        """Take the outcome of a request's next command. Returns whether a caller waits."""
+    def applied(self, ticket: int, *outcomes: Outcome) -> bool:
+        """Take the outcomes of a request's next commands. Returns whether a caller waits."""
         request = self._pending.get(ticket)
         if request is None:
             return False
-        request.outcomes.append(outcome)
+        request.outcomes += outcomes
         if len(request.outcomes) == len(request.commands):
             self._end(request)
         return True
@@ -272,7 +275,7 @@ class Proposals:
         if error is not None:
             request.reply.fail(error)
         elif request.batch is not None:
-            request.reply.set(request.batch(max(index for index, _ in request.outcomes), [result for _, result in request.outcomes]))
+            request.reply.set(request.batch(max([index for index, _ in request.outcomes]), [result for _, result in request.outcomes]))
         elif isinstance(result := request.outcomes[0][1], bytes):
             request.reply.set(Applied(request.outcomes[0][0], result))
         else:

@@ -7,7 +7,7 @@ decisions.
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from operator import attrgetter
 from typing import ClassVar, Final
 
@@ -63,10 +63,12 @@ class Verdict(msgspec.Struct, frozen=True, gc=False):
     Attributes:
         row: The row of the first attempt. None if the session or number has expired.
         again: Whether the command was applied before.
+        more: The new rows of the further commands in a packed record.
     """
 
     row: Row | None
     again: bool
+    more: Sequence[Row] = ()
 
 
 EXPIRED: Final = Verdict(None, False)
@@ -111,18 +113,26 @@ class Sessions:
     def __len__(self) -> int:
         return self._count
 
-    def decide(self, index: int, session: str, number: int) -> Verdict:
+    def decide(self, index: int, session: str, number: int, more: int = 0) -> Verdict:
         """Decide whether to apply the command at `index`.
 
-        For a new command, the caller must call `settle` on the row.
+        For a new command, the caller must call `settle` on each row.
+
+        Args:
+            more: So many commands follow this one in a packed record. Each gets its own row, as if it had its own record. So a retry
+                takes effect only once, although one node may pack it and another may not.
         """
         known = self._sessions.get(session)
         row = Row(index, session, number)
+        further: Sequence[Row] = ()
         if known is None:
             if number != 1:
                 return EXPIRED
-            self._sessions[session] = {number: row}
-            self._count += 1
+            known = self._sessions[session] = {number: row}
+            if more:
+                further = [Row(index, session, each) for each in range(2, more + 2)]
+                known.update(enumerate(further, 2))
+            self._count += 1 + more
         else:
             if number in known:
                 return Verdict(known[number], True)
@@ -134,7 +144,7 @@ class Sessions:
         while self._count > self.max_rows:
             _, oldest = self._sessions.popitem(last=False)
             self._drop(oldest.values(), index)
-        return Verdict(row, False)
+        return Verdict(row, False, further)
 
     def find(self, session: str, number: int) -> Row | None:
         return self._sessions.get(session, {}).get(number)

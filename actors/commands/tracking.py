@@ -61,10 +61,10 @@ class Tracker:
     def forget(self, session: str | None) -> None:
         self._requests.pop(session, None)
 
-    def applied(self, row: Row) -> None:
-        """Note a command, whichever node has proposed it."""
-        if (tracked := self._requests.get(row.session)) is not None and row.number in tracked.numbers:
-            tracked.rows[row.number] = row
+    def applied(self, *rows: Row) -> None:
+        """Note the commands of one record, whichever node has proposed it."""
+        if (tracked := self._requests.get(rows[0].session)) is not None:
+            tracked.rows.update({row.number: row for row in rows if row.number in tracked.numbers})
 
     def skipped(self, applied: int, sessions: Sessions) -> None:
         """Note that a snapshot with `sessions` replaces the commands after `applied`."""

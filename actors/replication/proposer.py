@@ -27,7 +27,7 @@ from coterie.actors.replication.spans import EntrySpans
 from coterie.actors.replication.state_machine import StateMachine
 from coterie.actors.runtime import Ref
 from coterie.actors.tracing import TRACING
-from coterie.proto.command import CHANNELS, STATE_TOPIC
+from coterie.proto.command import CHANNELS, STATE_TOPIC, count_commands
 from coterie.proto.record_batch import MAX_RECORDS, Batch, encode_batch, encode_entry, has_digests
 
 # A forwarded batch gets this many extra seconds to commit, since its follower watches the callers' deadlines.
@@ -179,7 +179,7 @@ class Proposer:
             enough, self.wake_at = self._expected, self._expected_until
         else:
             return False
-        return sum(len(chunk.records) for chunk in islice(active[STATE_TOPIC].chunks, enough)) < enough
+        return sum(count_commands(chunk.records) for chunk in islice(active[STATE_TOPIC].chunks, enough)) < enough
 
     def _packed(self) -> Proposal:
         """Create the next entry, with one batch for each topic whose window has room."""
@@ -275,8 +275,8 @@ class Proposer:
         if proposal.spans is not None:
             proposal.spans.ended(error)
         for batch in proposal.batches:
-            if batch.topic == STATE_TOPIC and len(batch.records) >= COMPANY:
-                self._expected = min(len(batch.records) * 3 // 4, FEW_COMMANDS)
+            if batch.topic == STATE_TOPIC and (commands := count_commands(batch.records)) >= COMPANY:
+                self._expected = min(commands * 3 // 4, FEW_COMMANDS)
                 self._expected_until = time.monotonic() + (COMPANY_TIME_ALONE if self.alone else COMPANY_TIME)
             left = self._in_flight[batch.topic] - len(batch.records)
             if left:

@@ -350,14 +350,13 @@ class StateActor(Actor[StateMessage]):
             if self._can_apply and self.may_block:
                 self._replace_missing(1)
             return
-        until = progress.applied + most
-        while self._can_apply and progress.applied < until:
+        while self._can_apply and most > 0:
             if batches and batches[0].last_seq <= progress.applied:
                 self._held -= batches.popleft().size + BATCH_BYTES
             elif batches and batches[0].first_seq <= progress.applied + 1:
                 batch = batches[0]
                 skip = progress.applied + 1 - batch.first_seq
-                self.core.apply(batch.records[skip : skip + most], batch.index, batch.time, deadline)
+                most -= self.core.apply(batch.records[skip : skip + most], batch.index, batch.time, deadline, most)
                 self._report_soon()
                 if progress.applied < batch.first_seq + skip:  # the next command needs the actor's own thread, or an upgrade
                     break

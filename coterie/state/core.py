@@ -11,7 +11,7 @@ from __future__ import annotations
 import contextlib
 import math
 from collections import deque
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Container, Iterable, Sequence
 from functools import partial
 from itertools import count
 from typing import Final
@@ -24,7 +24,7 @@ from coterie.actors.commands.channel import Channel
 from coterie.actors.commands.progress import CommandProgress
 from coterie.actors.commands.proposals import Proposals, Request, outcome_again, outcome_of, outcomes_in
 from coterie.actors.commands.reads import CurrentReads, WaitingRead
-from coterie.actors.commands.sessions import Result, Sessions, StateSessions
+from coterie.actors.commands.sessions import Result, Row, Sessions, StateSessions
 from coterie.actors.errors import (
     CoterieError,
     HandlerFailed,
@@ -40,7 +40,7 @@ from coterie.actors.replication.publish_checks import check_command, check_data,
 from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.futures import succeeded
 from coterie.proto import warning_kinds
-from coterie.proto.command import STATE_TOPIC, UnknownCommand, decode_command
+from coterie.proto.command import MAX_PACKED, STATE_TOPIC, UnknownCommand, decode_command
 from coterie.proto.errors import WireError
 from coterie.proto.formats import FORMAT_14, FORMAT_15, NEWEST_FORMAT, OLDEST_PEER
 from coterie.proto.packing import pack
@@ -106,6 +106,8 @@ TABLE_OPS: Final = frozenset(
     {*TASK_OPS, *STORE_OPS, *ACTOR_OPS, "end_process", "expire_leases", *RELEASING}
 )  # the commands that may read the disk
 PORTABLE_OPS: Final = frozenset({"enqueue", "end_attempt", "signal_message", *STORE_OPS})  # see `Request.is_portable`
+PACKED_OPS: Final = frozenset({"enqueue", "end_attempt"})  # A request with only one of these ops becomes one record.
+MAX_PACKED_BYTES: Final = 1 << 20  # A larger request keeps a record for each command.
 MAY_FREE: Final = ops_with(Effect.COMMITS) | {"acquire"}  # see `StateCommand.frees`
 TABLE_READS: Final = queries.OF_TABLES.union(store_node.QUERIES, actor_node.QUERIES)
 CONSISTENCIES: Final = ("linearizable", "lease", "local")  # a read for `lease` gets the stronger guarantee
@@ -339,6 +341,7 @@ class StateCore:
         elif self.state.format < FORMAT_15 and _has_rate(request):  # Unlike an actor's command, a `Work` doesn't begin its format.
             raise NoQuorum("nothing was changed: a rate needs format 15, which the leader is about to begin; try again")
         else:
+            request.is_packed = self.state.format >= FORMAT_15 and _can_be_packed(request)
             self._proposals.add(request)
 
     def _must_wait(self, request: Request) -> bool:
@@ -384,8 +387,8 @@ class StateCore:
         self._proposals.add(_request(StateCommand(*encode(command), session=session, number=1, timeout=timeout), reply))
         return reply
 
-    def apply(self, records: Iterable[Record], entry: int = 0, time: float = 0.0, until: float = math.inf) -> None:
-        """Apply the committed records that follow `progress.applied`.
+    def apply(self, records: Iterable[Record], entry: int = 0, time: float = 0.0, until: float = math.inf, most: float = math.inf) -> int:
+        """Apply the committed records that follow `progress.applied`, and count commands.
 
         Stops before a record that needs a later version, and sets `progress.error`. In a thread that may not block, it also stops
         before a record that may read the disk.
@@ -393,6 +396,7 @@ class StateCore:
         Args:
             entry, time: The Raft index and the time of their log entry.
             until: It stops after the first record that ends later than this.
+            most: It stops after the record with which it has applied this many commands.
 
         Raises:
             StorageError: The state is no longer valid.
@@ -403,12 +407,14 @@ class StateCore:
         postponed = () if self._may_read else TABLE_OPS
         is_compared = state.format >= FORMAT_14
         epoch = state.epoch
+        commands = 0
         try:
             for record in records:
-                if not self._apply(index + 1, record if record.__class__ is bytes else record[0], postponed):
+                if not (applied := self._apply(index + 1, record if record.__class__ is bytes else record[0], postponed)):
                     break
                 index += 1
-                if self._ports.now() > until:
+                commands += applied
+                if commands >= most or self._ports.now() > until:
                     break
         except UnknownCommand as error:
             self.fail(f"command {index + 1} needs a later version of coterie ({error}); upgrade this node")
@@ -419,7 +425,7 @@ class StateCore:
         if is_compared and index > self.progress.applied:
             self.digests.add(Span(self.progress.applied + 1, index, time, epoch), written)
         if postponed and index == self.progress.applied:
-            return
+            return 0
         now = self._ports.now()
         self.progress.advance(index, now)
         self._log_clock = time - now if time else math.inf
@@ -436,50 +442,55 @@ class StateCore:
             self._processes.wake_at = min(self._processes.wake_at, now + DELAY)
             if self._clients:
                 self._clients.wake_at = min(self._clients.wake_at, now + DELAY)
+        return commands
 
     @property
     def _may_read(self) -> bool:
         """Whether the current thread may read tables."""
         return self.state.tables.storage is None or self._ports.may_block()
 
-    def _apply(self, index: int, record: bytes, postponed: Container[str]) -> bool:
-        """Apply a record. Returns False instead if its `op` is `postponed`."""
+    def _apply(self, index: int, record: bytes, postponed: Container[str]) -> int:
+        """Apply a record, and count its commands. Returns 0 if its `op` is `postponed`."""
         try:
             command = decode_command(record)
         except UnknownCommand:
             raise
         except WireError:
             self.counters["commands_malformed"] += 1
-            return True
+            return 1
         if command.op in postponed and (command.op not in RELEASING or KEYS.encode() in command.data):
-            return False
-        own, row = command.origin == self._origin, None
-        if command.session is not None:
-            verdict = self.sessions.decide(index, command.session, command.number)
-            row = verdict.row
-            if verdict.again or row is None:  # the revision stays, as on nodes of all versions
-                self.counters["commands_repeated" if verdict.again else "commands_expired"] += 1
+            return 0
+        own = command.origin == self._origin
+        items = [command.data, *command.more]
+        rows: Sequence[Row] = ()
+        if (session := command.session) is not None:
+            verdict = self.sessions.decide(index, session, command.number, len(command.more))
+            if verdict.again or verdict.row is None:  # the revision stays, as on nodes of all versions
+                self.counters["commands_repeated" if verdict.again else "commands_expired"] += len(items)
                 if own:
-                    self._proposals.applied(command.ticket, outcome_again(command, row))
-                return True
+                    earlier = [self.sessions.find(session, command.number + place) for place in range(len(items))]
+                    self._proposals.applied(command.ticket, *[outcome_again(command, row) for row in earlier])
+                return len(items)
+            rows = [verdict.row, *verdict.more]
         changes = self.state.changes
-        before, result = len(changes), self._result(index, command.op, command.data)
-        if row is not None:
+        before, results = len(changes), self._results(index, command.op, items)
+        for row, result in zip(rows, results, strict=False):
             row.settle(result)
-            self._proposals.tracker.applied(row)
+        if rows:
+            self._proposals.tracker.applied(*rows)
         if own:
             self._processes.settle()
             if command.op == "work" and command.session is None:  # from `StandingAside`
                 self._watches.list_tasks()
             self._tasks.knows_from = min(self._tasks.knows_from, self.state.revision)
-            waits = self._proposals.applied(command.ticket, outcome_of(index, result))
+            waits = self._proposals.applied(command.ticket, *[outcome_of(index, result) for result in results])
             if waits and command.op in LOCKING and len(changes) > before and isinstance(changes[-1], LockGranted):
                 changes.pop()  # the answer has the grant
-        return True
+        return len(items)
 
-    def _result(self, index: int, op: str, data: bytes) -> Result:
+    def _results(self, index: int, op: str, items: Sequence[bytes]) -> list[Result]:
         try:
-            return True, self.state.apply(index, op, data)
+            return [(True, result) for result in self.state.apply_all(index, op, items)]
         except Exception as error:
             if isinstance(error, (UnknownCommand, StorageError)) and not isinstance(error, BrokenReference):  # other nodes have applied it
                 raise
@@ -488,7 +499,7 @@ class StateCore:
             self._ports.log.exception("command %d (%s) failed, and no damage explains it; please report this", index, op)
             self.counters["commands_failed"] += 1
             self.state.applied(index)
-            return False, f"{op} failed: {describe(error)}".encode(errors="replace")
+            return [(False, f"{op} failed: {describe(error)}".encode(errors="replace"))] * len(items)
 
     def restore(self, index: int, state: SharedState, sessions: Sessions) -> None:
         """Continue with a snapshot as of the command `index`."""
@@ -638,6 +649,11 @@ def _request(message: StateCommand, reply: LightFuture) -> Request:
     if message.frees is True:
         request.growing -= MAY_FREE
     return request
+
+
+def _can_be_packed(request: Request) -> bool:
+    is_uniform = len(request.ops) == 1 and request.ops <= PACKED_OPS
+    return is_uniform and request.first == 1 and 1 < len(request.commands) <= MAX_PACKED and request.size <= MAX_PACKED_BYTES
 
 
 def _without_digest(op: str, data: bytes) -> tuple[str, bytes]:

@@ -5,7 +5,7 @@ An item has a time to live. It ends when its process gives it up, ends, or has n
 
 from __future__ import annotations
 
-from collections.abc import KeysView
+from collections.abc import Iterable, KeysView
 from typing import Final, NamedTuple
 
 from coterie.proto.client_names import client_node, is_client
@@ -66,18 +66,26 @@ class Ownership:
         self.version = 0
 
     def add(self, node: str, owned: Owned, ttl: float, revision: int) -> None:
-        self.nodes.setdefault(node, {}).setdefault(owned.process, {}).setdefault(ttl, {})[owned] = revision
-        self.latest[node, owned.process] = max(revision, self.latest.get((node, owned.process), 0))
+        self.add_all(node, owned.process, [owned], ttl, revision)
+
+    def add_all(self, node: str, process: str, owned: Iterable[Owned], ttl: float, revision: int) -> None:
+        self.nodes.setdefault(node, {}).setdefault(process, {}).setdefault(ttl, {}).update(dict.fromkeys(owned, revision))
+        self.latest[node, process] = max(revision, self.latest.get((node, process), 0))
         self.version += 1
 
     def remove(self, node: str, owned: Owned, ttl: float) -> None:
+        self.remove_all(node, owned.process, [owned], ttl)
+
+    def remove_all(self, node: str, process: str, owned: Iterable[Owned], ttl: float) -> None:
         processes = self.nodes[node]
-        items = processes[owned.process]
-        del items[ttl][owned]
-        if not items[ttl]:
+        items = processes[process]
+        same = items[ttl]
+        for each in owned:
+            del same[each]
+        if not same:
             del items[ttl]
         if not items:
-            del processes[owned.process], self.latest[node, owned.process]
+            del processes[process], self.latest[node, process]
         if not processes:
             del self.nodes[node]
         self.version += 1

@@ -7,7 +7,7 @@ The code uses no clock: the leader times leases and expiries (`leases`, `expiry`
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain
 from typing import Any, Final, Self
@@ -209,7 +209,7 @@ class SharedState:
 
     def _choose_rules_for_tasks(self) -> None:
         if isinstance(self.tasks, TaskTable):
-            self.tasks.keeps_failed = self.format >= FORMAT_15
+            self.tasks.keeps_failed = self.tasks.holds_fresh = self.format >= FORMAT_15
             self.tasks.on_step_end = self.actors.task_steps.task_ended if self.format >= FORMAT_15 else None
             self.actors.task_steps.tasks = StepTasks(self.tasks, self.actors.clock, self._enqueue_for_actor)
 
@@ -254,29 +254,47 @@ class SharedState:
         return self._commands[type(command)](command, self.actors.clock.revision)
 
     def apply(self, index: int, op: str, data: bytes) -> bytes:
-        """Apply a command, and return its encoded result, which may be Refused.
+        """Like `apply_all`, for a record with one command."""
+        return self.apply_all(index, op, [data])[0]
 
-        Raises UnknownCommand if this node must be upgraded.
+    def apply_all(self, index: int, op: str, items: Sequence[bytes]) -> list[bytes]:
+        """Apply the commands of one record. Returns each encoded result, such as Refused.
+
+        They share their revision, and one round of assignments. Raises UnknownCommand if this node must be upgraded.
         """
-        try:
-            command = decode(op, data, self.format)
-        except InvalidRequest as error:
-            result: Result = Refused(str(error))
-        else:
-            if self.format < NEWEST_FORMAT and op in ACTOR_OPS and (needed := format_of(data)) > self.actors.format:
-                self.format = needed
-                self.actors.begin_format(needed)
-                self._choose_rules_for_tasks()
-            self.actors.clock.revision = index + self.skipped
-            self.actors.clock.skipped = self.skipped
-            result = self._commands[type(command)](command, index + self.skipped)
-            if self.actors.stirred:
-                self.actors.assign()
-            if self.tasks.stirred:
-                time = self.actors.clock.milliseconds if op in ACTOR_OPS and self.format >= FORMAT_10 else getattr(command, "time", 0)
-                self.tasks.assign(index + self.skipped, time)
+        commands = []
+        invalid: dict[int, Result] = {}
+        for place, data in enumerate(items):
+            try:
+                commands.append(decode(op, data, self.format))
+            except InvalidRequest as error:
+                invalid[place] = Refused(str(error))
+        results = self._apply_valid(index + self.skipped, op, commands, items[0]) if commands else []
+        for place, refusal in invalid.items():
+            results.insert(place, refusal)
         self.applied(index)
-        return encode_result(result)
+        if results.count(results[0]) == len(results):
+            return [encode_result(results[0])] * len(results)
+        return [encode_result(result) for result in results]
+
+    def _apply_valid(self, revision: int, op: str, commands: list[Any], data: bytes) -> list[Result]:
+        if self.format < NEWEST_FORMAT and op in ACTOR_OPS and (needed := format_of(data)) > self.actors.format:
+            self.format = needed
+            self.actors.begin_format(needed)
+            self._choose_rules_for_tasks()
+        self.actors.clock.revision = revision
+        self.actors.clock.skipped = self.skipped
+        if op == "end_attempt" and isinstance(self.tasks, TaskTable):
+            results = self.tasks.end_attempts(commands, revision)
+        else:
+            rule = self._commands[type(commands[0])]
+            results = [rule(command, revision) for command in commands]
+        if self.actors.stirred:
+            self.actors.assign()
+        if self.tasks.stirred:
+            time = self.actors.clock.milliseconds if op in ACTOR_OPS and self.format >= FORMAT_10 else getattr(commands[-1], "time", 0)
+            self.tasks.assign(revision, time)
+        return results
 
     @property
     def index(self) -> int:
@@ -300,6 +318,9 @@ class SharedState:
     def applied(self, index: int) -> None:
         """Note that the command at `index` is applied, or failed on every node."""
         self.revision = index + self.skipped
+        if self.tasks.fresh:
+            assert isinstance(self.tasks, TaskTable)
+            self.tasks.store_fresh()
 
     def _skip_revisions(self, command: SkipRevisions, index: int) -> Result:
         if self.epoch:  # a `SkipTo` follows. The gap would put the tokens ahead of the clock, where a later restore reaches them again

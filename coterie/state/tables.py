@@ -228,6 +228,14 @@ class Table[V]:
             self._first = data, self._decode(data)
         return self._first[1]
 
+    def from_first(self) -> Iterator[V]:
+        """Yield the values in order, and keep their rows in memory as `first` does."""
+        keys = self._sort()
+        for place in range(len(self)):
+            while place >= len(self._rows) or (key := keys[place]) >= self._complete:
+                self._extend_window()
+            yield self._decode(self._rows[key])
+
     def _first_key(self) -> bytes:
         if self.deferred:
             self.write_deferred()

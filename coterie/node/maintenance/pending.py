@@ -129,11 +129,11 @@ def replayed(buffer: ReplicationBuffer, entries: Iterable[LogEntry]) -> SharedSt
             raise
         except WireError:  # Every node skips a command that it can't decode.
             continue
-        verdict = None if command.session is None else sessions.decide(index, command.session, command.number)
+        verdict = None if command.session is None else sessions.decide(index, command.session, command.number, len(command.more))
         if verdict is None or (verdict.row is not None and not verdict.again):
             state.actors.clock.entry = entry
             state.actors.clock.time = time
-            state.apply(index, command.op, command.data)
+            state.apply_all(index, command.op, [command.data, *command.more])
             state.changes.clear()
     return state
 

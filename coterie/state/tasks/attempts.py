@@ -6,6 +6,7 @@ runs again. The scheduler spaces those with repeated deaths, so that only the ca
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Final
 
 from msgspec.structs import replace
@@ -32,10 +33,33 @@ from coterie.state.tasks.commands import (
     is_celery,
     modules_match,
 )
-from coterie.state.tasks.endings import end
+from coterie.state.tasks.endings import end, end_all
 from coterie.state.tasks.store import TaskStore
 
 MAX_DECLINERS: Final = 32  # processes that a task remembers as unable to decode it
+
+
+def succeed(store: TaskStore, reports: Collection[EndAttempt]) -> None:
+    """End the current attempts of tasks that `end_all` can take together.
+
+    A success counts even after a cancel: the work is done, and the status must not deny that.
+    """
+    tasks = []
+    endings = []
+    ran = time = 0
+    for report in reports:
+        task = store.running[report.id]
+        assert task.run is not None
+        time = report.time
+        ran += max(0, time - task.run.started)
+        tasks.append(task)
+        endings.append(
+            replace(task, state="succeeded", result=report.data, error=report.error[:MAX_TEXT], ended=time, deaths=0, declined=0)
+        )
+    totals = store.queues[tasks[0].name].totals
+    totals["active_at"] = time
+    totals["ran"] += ran
+    end_all(store, tasks, endings)
 
 
 class RunningAttempt:
@@ -75,13 +99,13 @@ class RunningAttempt:
             self._store.amend(task, begun=True)
 
     def report(self, command: EndAttempt) -> bool:
-        """Process the end of the attempt. Returns False if the report is no news."""
+        """Process an end other than a success. Returns False if the report is no news."""
         outcome = command.outcome
         error = command.error[:MAX_TEXT]
         if command.ending == "hung":
             return self._unanswered(outcome, error)
         self._queue.totals["active_at"] = self._time
-        if command.data or outcome is Outcome.SUCCEEDED:
+        if command.data:
             self._task = replace(self._task, result=command.data)
         if outcome is Outcome.UNSTARTED or (outcome is Outcome.STOPPED and self._run.uncalled):  # the latter is from its node
             self._take_back()
@@ -104,9 +128,7 @@ class RunningAttempt:
         self._queue.totals["ran"] += max(0, self._time - self._run.started)
         if self._task.deaths or self._task.declined:  # a process has decoded it and survived, so both series end
             self._task = replace(self._task, deaths=0, declined=0, decliners=())
-        if outcome is Outcome.SUCCEEDED:  # even after a cancel: the work is done, and the status must not deny that
-            end(self._store, self._task, "succeeded", error, self._time)
-        elif outcome is Outcome.REJECTED:
+        if outcome is Outcome.REJECTED:
             self._end(error)
         elif outcome is Outcome.RAISED:
             self._fail(error, due)

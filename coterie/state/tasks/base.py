@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import abc
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, Generic, NamedTuple
 
 import attrs
@@ -74,6 +74,7 @@ class TaskBase(abc.ABC, Generic[Q]):
         self.running: dict[str, TaskRecord] = {}
         self.occupied: dict[ProcessKey, dict[str, None]] = {}  # the ids of the running tasks of each process
         self.spaced: dict[str, TaskRecord] = {}  # the tasks that wait for a head start. They are not in their queue's `ready`
+        self.fresh: dict[str, TaskRecord] = {}  # This holds the `StoredQueue.fresh` of all names, so it is empty between commands.
         self.head_starts: dict[str, None] = {}  # the running tasks that have one
         self.unchecked: dict[str, None] = {}  # the tasks whose `pause` or `head_start_until` the leader must still time
         self.open_bytes = self.result_bytes = self.failed_bytes = 0  # as `limits` count them
@@ -134,36 +135,51 @@ class TaskBase(abc.ABC, Generic[Q]):
             queue.result_bytes += size
 
     def _index_run(self, queue: Q, task: TaskRecord, run: Assignment) -> None:
-        place = run.node, run.process
-        self.running[task.id] = task
-        queue.busy[place] = queue.busy.get(place, 0) + 1
-        self.occupied.setdefault(place, {})[task.id] = None
+        self._index_runs(queue, [task], run)
+
+    def _index_runs(self, queue: Q, tasks: Sequence[TaskRecord], run: Assignment) -> None:
+        """Note tasks with the process, pool, ttl, token and `reserved` of `run`."""
+        node, process = place = run.node, run.process
+        queue.busy[place] = queue.busy.get(place, 0) + len(tasks)
+        occupied = self.occupied.setdefault(place, {})
+        for task in tasks:
+            self.running[task.id] = task
+            occupied[task.id] = None
+            if task.run is not None and task.run.head_start:
+                self.head_starts[task.id] = None
+                if not task.run.head_start_until:
+                    self.unchecked[task.id] = None
         if run.pool:
             pool = self._pool(place, run.pool)
-            pool.busy += 1
-            pool.reserved += run.reserved
-        if run.head_start:
-            self.head_starts[task.id] = None
-            if not run.head_start_until:
-                self.unchecked[task.id] = None
-        self.ownership.add(run.node, Owned("task", task.id, run.process), run.ttl, run.token)
+            pool.busy += len(tasks)
+            pool.reserved += run.reserved * len(tasks)
+        self.ownership.add_all(node, process, _items(tasks, process), run.ttl, run.token)
 
     def _unindex_run(self, queue: Q, task: TaskRecord, run: Assignment) -> None:
-        place = run.node, run.process
-        del self.running[task.id], self.occupied[place][task.id]
-        if run.head_start:
-            self.end_head_start(task.id)
-        if not self.occupied[place]:
+        self._unindex_runs(queue, [task], run)
+
+    def _unindex_runs(self, queue: Q, tasks: Sequence[TaskRecord], run: Assignment) -> None:
+        """Forget running tasks with the process, pool and ttl of `run`."""
+        node, process = place = run.node, run.process
+        occupied = self.occupied[place]
+        reserved = 0
+        for task in tasks:
+            assert task.run is not None
+            del self.running[task.id], occupied[task.id]
+            reserved += task.run.reserved
+            if task.run.head_start:
+                self.end_head_start(task.id)
+        if not occupied:
             del self.occupied[place]
-        queue.busy[place] -= 1
+        queue.busy[place] -= len(tasks)
         if not queue.busy[place]:
             del queue.busy[place]
         if run.pool:
             pool = self._pool(place, run.pool)
-            pool.busy -= 1
-            pool.reserved -= run.reserved
+            pool.busy -= len(tasks)
+            pool.reserved -= reserved
             self._pool_changed(place, run.pool)
-        self.ownership.remove(run.node, Owned("task", task.id, run.process), run.ttl)
+        self.ownership.remove_all(node, process, _items(tasks, process), run.ttl)
         self.stirred[queue.name] = queue
 
     def end_head_start(self, task_id: str) -> None:
@@ -249,6 +265,10 @@ class TaskBase(abc.ABC, Generic[Q]):
             worker = of_row(Worker, values)
             pool_slots = self.pools[worker.node, worker.process, worker.pool].slots if worker.pool else 0
             self.add_worker(queue, worker, pool_slots)
+
+
+def _items(tasks: Iterable[TaskRecord], process: str) -> list[Owned]:
+    return [tuple.__new__(Owned, ("task", task.id, process, 0)) for task in tasks]  # This is twice as fast as `Owned(…)`.
 
 
 def _assignment_order(task: TaskRecord) -> tuple[int, bool, int]:

@@ -148,6 +148,9 @@ class Work(NamedTuple):
     awaited: Sequence[str] = ()  # the ids of the tasks, of any name, that its waiting functions may need. The most urgent is first
     module: str = ""  # `Enqueue` documents this field. Formats before 15 ignore it.
     interval: int = 0  # The microseconds between two starts in the cluster, or 0 for no rate. Formats before 15 ignore it.
+    # The function is so quick that waking another process costs more than waiting for this one. So the process keeps getting tasks, even
+    # into its reserve, until it has this many. Formats before 15 ignore it.
+    share: int = 0
 
 
 @declare("end_attempt", since=FORMAT_5, role=Role.OPERATE, effect=Effect.MAINTAINS)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from operator import attrgetter
 
 import msgspec
@@ -14,38 +15,60 @@ from coterie.state.tasks.store import TaskStore
 
 
 def end(store: TaskStore, task: TaskRecord, state: TaskState, error: str, time: int) -> TaskRecord:
-    """End a task, and release its slot and its key. Returns its last record."""
-    queue = store.queues[task.name]
-    ended = replace(task, order=store.next_order(), state=state, turn=0, run=None, ended=time, error=error, pause=0, awaits=0, decliners=())
-    is_step = store.is_step(task)
+    """Like `end_all`, for one task. Returns its last record."""
+    ended = replace(task, state=state, error=error, ended=time)
+    end_all(store, [store.records.stored(task.id)], [ended])
+    return ended
+
+
+def end_all(store: TaskStore, stored: Sequence[TaskRecord], endings: Sequence[TaskRecord]) -> None:
+    """End tasks of one name in the same state, and release their slots and their keys.
+
+    The task of a step must come alone, since its actor may change other tasks in response.
+
+    Args:
+        stored: The tasks, as `TaskStore.remove_all` takes them.
+        endings: A copy of each with its `state`, `error` and `ended`. This call completes them.
+    """
+    first = endings[0]
+    queue = store.queues[first.name]
+    state = first.state
+    is_step = store.is_step(first)
     is_kept_failure = state == "failed" and not is_step  # only such a task can run again
-    if not is_kept_failure:
-        store.records.arguments.remove(task)
-        ended.arguments = b""
-        ended.headers = None
-    ended.budgeted = is_kept_failure and store.keeps_failed and not is_celery(task.name)
-    store.remove(store.records.stored(task.id))
+    is_budgeted = is_kept_failure and store.keeps_failed and not is_celery(first.name)
+    for ended in endings:
+        ended.order = store.next_order()
+        ended.turn = ended.pause = ended.awaits = 0
+        ended.run = None
+        ended.decliners = ()
+        ended.budgeted = is_budgeted
+        if not is_kept_failure:
+            store.records.arguments.remove(ended)
+            ended.arguments = b""
+            ended.headers = None
+    store.remove_all(stored)
     if is_step and store.on_step_end is not None:
-        store.on_step_end(ended)
+        store.on_step_end(first)
     elif queue.keep or is_kept_failure:
-        store.add(ended)
+        store.add_all(endings)
     else:
-        store.ids.keep(ended, time)
-    if task.key and task.turn:
-        store.leave_line(task)
-    queue.totals[state] += 1
-    store.changed(TaskEnded(ended))
-    if is_kept_failure:
-        for hook in queue.hooks:
-            _call_hook(store, hook, ended, time)
+        for ended in endings:
+            store.ids.keep(ended, ended.ended)
+    queue.totals[state] += len(endings)
+    for task, ended in zip(stored, endings, strict=True):
+        if task.key and task.turn:
+            store.leave_line(task)
+        store.changed(TaskEnded(ended))
+        for hook in queue.hooks if is_kept_failure else ():
+            _call_hook(store, hook, ended, ended.ended)
+    time = endings[-1].ended
     # The name that uses most of a budget loses its oldest, so one function can't remove the results of another.
     while store.result_bytes > store.limits.ended_bytes:
         largest = max(store.queues.values(), key=attrgetter("result_bytes"))
         evicted = _forget(store, largest.results, "evicted", time)
         store.ids.keep(evicted, time, at_least_until=min(evicted.ended, time) + largest.keep)
-    if store.failed_bytes > store.limits.ended_bytes and (not store.keeps_failed or (state == "failed" and not ended.budgeted)):
+    if store.failed_bytes > store.limits.ended_bytes and (not store.keeps_failed or (state == "failed" and not is_budgeted)):
         _drop_failed(store, time)
-    return ended
 
 
 def _drop_failed(store: TaskStore, time: int) -> None:

@@ -40,10 +40,11 @@ class Worker(NamedTuple):
     awaited: Sequence[str] = ()
     module: str = ""
     interval: int = 0
+    share: int = 0
 
     def row(self) -> tuple[object, ...]:
-        """Return the values to store. 0.11.0 writes no module and no interval."""
-        return self if self.module or self.interval else self[:-2]
+        """Return the values to store. 0.11.0 writes none of the last three."""
+        return self if self.module or self.interval or self.share else self[:-3]
 
 
 class Stamp(NamedTuple):

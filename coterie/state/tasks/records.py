@@ -1,6 +1,6 @@
 """The tables that hold tasks, and the index that finds a task by its id.
 
-A task is in memory while it runs or waits for a head start. Otherwise it is in exactly one table of its name, under its `order`.
+Between commands, a task is in memory while it runs or waits for a head start. Otherwise it is in one table of its name, under its `order`.
 So rows lie in the order of their arrival, and only the small index has random keys.
 """
 
@@ -69,6 +69,9 @@ class StoredQueue(TaskQueue):
         # The waiting tasks that no key holds back, by priority and module. No table is empty.
         # Each module has its own tables, so that tasks without a worker hide no others.
         self.ready: dict[tuple[int, str], Table[TaskRecord]] = {}
+        # The current command has added these tasks, and its scheduler may start them before a table has them. They have one priority and
+        # module, and stand in for `ready`: at most one of the two has tasks. See `TaskStore.store_fresh`.
+        self.fresh: dict[str, TaskRecord] = {}
         # The last byte of these names is above that of every priority.
         self.held = tables.open(TASKS, key + b"\xf0")  # the tasks that wait behind their key
         self.delayed = tables.open(TASKS, key + b"\xf1")
@@ -101,7 +104,7 @@ class Records(Mapping[str, TaskRecord]):
     def __init__(self, tables: Tables, queues: Mapping[str, StoredQueue], *in_memory: Mapping[str, TaskRecord]) -> None:
         self._tables = tables
         self._queues = queues
-        self._running, self._spaced = in_memory
+        self._running, self._spaced, self._fresh = in_memory
         self._places = tables.open(PLACES)
         self.arguments = Arguments(tables)
 
@@ -117,7 +120,7 @@ class Records(Mapping[str, TaskRecord]):
 
     def find(self, task_id: str) -> TaskRecord | None:
         """Return a task as its table has it, so large arguments are `Unread`."""
-        if (task := self._running.get(task_id) or self._spaced.get(task_id)) is not None:
+        if (task := self._running.get(task_id) or self._spaced.get(task_id) or self._fresh.get(task_id)) is not None:
             return task
         key = str.encode(task_id)
         if len(key) > MAX_NAME or (place := self._places.get(key)) is None:  # a read may ask for any text

@@ -1,14 +1,17 @@
 """Decides which waiting task starts in which process.
 
-Tasks with repeated deaths go first, one after the other. Then awaited tasks get the slots that their waiters lend. Then the free slots
-are filled, by priority. Last, processes that finish tasks faster than the log commits get some in reserve.
+Tasks with repeated deaths go first, one after the other. Then awaited tasks get the slots that their waiters lend. Then processes with a
+quick function get their shares, one after the other. Then the free slots are filled, by priority. Last, processes that finish tasks faster
+than the log commits get some in reserve.
 """
 
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from itertools import islice, takewhile
 from operator import attrgetter
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -17,6 +20,9 @@ from coterie.state.tasks.commands import Assignment, TaskRecord, modules_match
 from coterie.state.tasks.queue import ProcessKey, Worker
 from coterie.state.tasks.records import StoredQueue
 from coterie.state.tasks.store import TaskStore
+
+# A process gets no share while it has a task of the name that is older than this many milliseconds. It may be slow or frozen.
+SHARE_PATIENCE: Final = 100  # This number is part of the protocol.
 
 # The tasks that suit none of the free workers. See `TaskStore.next_ready`.
 type Skipped = set[str | tuple[str, str]]
@@ -36,33 +42,49 @@ class Scheduler:
             self._give_head_starts()
         if store.awaiting:
             self._start_awaited()
-        if queues := [each for each in store.stirred.values() if each.ready and each.workers]:
-            self._fill(queues)
-            for queue in sorted(queues, key=attrgetter("name")):
+        if queues := [each for each in store.stirred.values() if (each.ready or each.fresh) and each.workers]:
+            queues.sort(key=attrgetter("name"))
+            for queue in queues:
+                self._give_shares(queue)
+            if queues := [each for each in queues if each.ready or each.fresh]:
+                self._fill(queues)
+            for queue in queues:
                 self._reserve(queue)
         store.stirred = {}
 
-    def _start(self, queue: StoredQueue, task: TaskRecord, worker: Worker, reserved: bool = False) -> None:
-        key = worker.node, worker.process
+    def _start(self, queue: StoredQueue, tasks: Sequence[TaskRecord], worker: Worker, reserved: bool = False) -> None:
+        store = self._store
+        node, process = key = worker.node, worker.process
         queue.workers[key] = queue.workers.pop(key)  # in a tie, the next task goes to another process
         queue.turn = self._index
-        if queue.rate is not None:
-            queue.rate.use(self._index)
-        started = max(self._time, task.due)
-        timeout = task.timeout or worker.timeout
-        retries = 0 if self._store.is_step(task) else queue.retries
-        run = Assignment(*key, self._index, worker.ttl, timeout, started, False, worker.pool, reserved, retries=retries)
-        # Recording a start costs a commit, so a first attempt saves it. A repeat may kill its process before it can report anything,
-        # and a task with a deadline must not be called once the leader has cancelled it.
-        if task.attempt or task.expires:
-            records_starts = bool(worker.function)  # see `Work.function`
-            run = replace(run, confirm=records_starts, begun=not records_starts, head_start=self._head_start(task))
-        self._store.remove(task)
-        self._store.add(replace(task, state="running", attempt=task.attempt + 1, run=run, progress=None))
-        queue.totals["started"] += 1
-        queue.totals["waited"] += started - task.due
+        running = []
+        waited = started = 0
+        for task in tasks:
+            if queue.rate is not None:
+                queue.rate.use(self._index)
+            started = max(self._time, task.due)
+            waited += started - task.due
+            timeout = task.timeout or worker.timeout
+            retries = 0 if store.is_step(task) else queue.retries
+            run = Assignment(node, process, self._index, worker.ttl, timeout, started, False, worker.pool, reserved, retries=retries)
+            # Recording a start costs a commit, so a first attempt saves it. A repeat may kill its process before it can report anything,
+            # and a task with a deadline must not be called once the leader has cancelled it.
+            if task.attempt or task.expires:
+                records_starts = bool(worker.function)  # see `Work.function`
+                run = replace(run, confirm=records_starts, begun=not records_starts, head_start=self._head_start(task))
+            running.append(replace(task, state="running", attempt=task.attempt + 1, run=run, progress=None))
+        store.remove_all(tasks)
+        store.add_all(running)
+        queue.totals["started"] += len(tasks)
+        queue.totals["waited"] += waited
         queue.totals["active_at"] = started
-        self._store.changed(TaskAssigned(*key, task.id))
+        for task in tasks:
+            store.changed(TaskAssigned(node, process, task.id))
+
+    def _plain_tasks(self, queue: StoredQueue, worker: Worker, most: int) -> list[TaskRecord]:
+        """Return the next tasks, as far as they may wait in this worker's reserve."""
+        tasks = list(takewhile(_is_plain, islice(self._store.all_ready(queue), max(0, most))))
+        return tasks if tasks and modules_match(tasks[0].module, worker.module) else []
 
     # -- tasks with repeated deaths ---------------------------------------------------------------------------------------------
 
@@ -96,7 +118,7 @@ class Scheduler:
                 full.add(task.name)
             elif (worker := choose_worker(task, free)) is not None:
                 taken.add((worker.node, worker.process))
-                self._start(queue, task, worker)
+                self._start(queue, [task], worker)
 
     # -- tasks for which others wait --------------------------------------------------------------------------------------------
 
@@ -117,7 +139,38 @@ class Scheduler:
             return
         free = self._free_slots(queue, worker, worker.slots + worker.lent)
         if choose_worker(task, [(free, worker)]) is not None:
-            self._start(queue, task, worker)
+            self._start(queue, [task], worker)
+
+    # -- shares -----------------------------------------------------------------------------------------------------------------
+
+    def _give_shares(self, queue: StoredQueue) -> None:
+        """Give quick tasks to as few processes as possible. See `Work.share`."""
+        if not _allows_reserves(queue):
+            return
+        # The process with most tasks is awake. In a tie, the one that has got the latest task comes first.
+        workers = [worker for worker in reversed(queue.workers.values()) if worker.share > 0 and worker.slots > 0]
+        for worker in sorted(workers, key=lambda each: -queue.busy.get((each.node, each.process), 0)):
+            if not (queue.ready or queue.fresh):
+                return
+            busy = queue.busy.get((worker.node, worker.process), 0)
+            room = min(worker.share, worker.slots + worker.ahead) - busy
+            if room <= 0 or not self._may_reserve(queue, worker) or self._is_late(queue, worker):
+                continue
+            free = max(0, self._free_slots(queue, worker, worker.slots))
+            if busy + free < worker.slots:  # Its pool is short of slots, and only a name without free slots has a reserve.
+                room = min(room, free)
+            tasks = self._plain_tasks(queue, worker, room)
+            for part, reserved in ((tasks[:free], False), (tasks[free:], True)):
+                if part:
+                    self._start(queue, part, worker, reserved)
+
+    def _is_late(self, queue: StoredQueue, worker: Worker) -> bool:
+        """Return whether a process has had a task of this name for `SHARE_PATIENCE`."""
+        since = self._time - SHARE_PATIENCE
+        for task in map(self._store.running.__getitem__, self._store.occupied.get((worker.node, worker.process), ())):
+            if task.run is not None and task.run.started < since and task.name == queue.name:
+                return True
+        return False
 
     # -- free slots -------------------------------------------------------------------------------------------------------------
 
@@ -137,7 +190,7 @@ class Scheduler:
             if not (free := self._free_workers(queue)):
                 continue
             if (worker := choose_worker(task, free)) is not None:
-                self._start(queue, task, worker)
+                self._start(queue, [task], worker)
                 if free == [(1, worker)]:  # it has taken the last slot, as most tasks of a backlog do
                     continue
             elif any(modules_match(task.module, each.module) for _, each in free):
@@ -177,7 +230,7 @@ class Scheduler:
 
         A reserved task begins without a further decision here. So nothing is reserved where a later command could change who is next.
         """
-        if queue.paused or queue.limit or queue.rate is not None:
+        if not _allows_reserves(queue):
             return
         busy = queue.busy
         waiting = queue.counts["waiting"]
@@ -187,13 +240,13 @@ class Scheduler:
             if 0 < slots < waiting and slots <= busy.get(place, 0) < slots + worker.ahead and self._may_reserve(queue, worker):
                 rooms.append((busy[place] - slots - worker.ahead, worker))
         heapq.heapify(rooms)  # the process with most room is first
-        while rooms and (task := self._store.next_ready(queue)) is not None and _is_plain(task):
+        while rooms:
             used, worker = heapq.heappop(rooms)
-            has_backlog = queue.counts["waiting"] > worker.slots  # Without one, a reserve would save nothing.
-            if has_backlog and modules_match(task.module, worker.module):
-                self._start(queue, task, worker, reserved=True)
-                if used < -1:
-                    heapq.heappush(rooms, (used + 1, worker))
+            backlog = queue.counts["waiting"] - worker.slots  # Without one, a reserve would save nothing.
+            if tasks := self._plain_tasks(queue, worker, min(backlog, 1 if rooms else -used)):  # Several processes take turns.
+                self._start(queue, tasks, worker, reserved=True)
+                if used + len(tasks) < 0:
+                    heapq.heappush(rooms, (used + len(tasks), worker))
 
     def _may_reserve(self, queue: StoredQueue, worker: Worker) -> bool:
         """Return whether no other task could have a better claim to the next slots."""
@@ -202,7 +255,7 @@ class Scheduler:
         sharing = self._store.pools[worker.node, worker.process, worker.pool].queues.values() if worker.pool else (queue,)
         if any(each.prioritized or each.interrupted for each in sharing):
             return False
-        return not any(each.ready and each is not queue and self._lacks_pool(each, worker) for each in sharing)
+        return not any((each.ready or each.fresh) and each is not queue and self._lacks_pool(each, worker) for each in sharing)
 
     def _lacks_pool(self, queue: StoredQueue, worker: Worker) -> bool:
         """Return whether a task of another name waits for a slot of this worker's pool."""
@@ -226,6 +279,10 @@ def choose_worker(task: TaskRecord, free: list[tuple[int, Worker]]) -> Worker | 
             best = worker
             rank = each
     return best
+
+
+def _allows_reserves(queue: StoredQueue) -> bool:
+    return not (queue.paused or queue.limit or queue.rate is not None)
 
 
 def _is_plain(task: TaskRecord) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import heapq
 import math
 from collections import Counter
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from itertools import chain, islice
 from operator import attrgetter
 from typing import Any, Self
@@ -31,10 +31,11 @@ class TaskStore(TaskBase[StoredQueue]):
     def __init__(self, ownership: Ownership, changed: Callable[[TaskChange], object], tables: Tables, policy: SetTaskPolicy) -> None:
         super().__init__(ownership, changed, policy)
         self._tables = tables
-        self.records: Records = Records(tables, self.queues, self.running, self.spaced)
+        self.records: Records = Records(tables, self.queues, self.running, self.spaced, self.fresh)
         self.expiring = tables.open(EXPIRING)  # the tasks that have a deadline, and have not started
         self.ids = TaskIds(tables)
         self.keeps_failed = False  # From format 15 on, failed tasks have their budget, and only Celery's are deleted to make room.
+        self.holds_fresh = False  # From format 15 on, a task that starts at once skips the tables. Nodes compare their writes to those.
         self.on_step_end: Callable[[TaskRecord], object] | None = None  # From format 15 on, this takes the ended tasks of steps.
         self._lines = Lines(tables)
         self._unlined: list[TaskRecord] = []  # while a snapshot loads: the tasks that belong into a line
@@ -54,59 +55,83 @@ class TaskStore(TaskBase[StoredQueue]):
         self.add(task)
 
     def add(self, task: TaskRecord) -> None:
-        """Store a task whose id is free. Add the arguments of a new one first."""
-        queue = self.queues[task.name]
-        state = task.state
-        queue.counts[state] += 1
+        self.add_all([task])
+
+    def add_all(self, tasks: Sequence[TaskRecord], are_new: bool = False) -> None:
+        """Store tasks with one name and state, whose ids are free.
+
+        Add the arguments of new ones first. Running ones must have started together, in one process.
+        """
+        first = tasks[0]
+        queue = self.queues[first.name]
+        state = first.state
+        queue.counts[state] += len(tasks)
         if state in ENDED:
-            self._count_ended(queue, task, task.size)
-            self.records.add(queue.failed if state == "failed" else queue.results, task)
+            for task in tasks:
+                self._count_ended(queue, task, task.size)
+                self.records.add(queue.failed if state == "failed" else queue.results, task)
             return
-        self.open_bytes += task.size
-        if task.deaths or task.stops or task.declined or task.expires:
-            for table, key, value in self._rare_rows(queue, task):
-                table.add(key, value)
-        if task.pause:
-            self.unchecked[task.id] = None
-        if task.run is not None:
-            self._index_run(queue, self.records.arguments.read(task), task.run)
-        elif state == "delayed":
-            self.records.add(queue.delayed, task)
-            queue.due.add(time_key(task.due) + number_key(task.order), (task.due, task.order))
-        elif task.key and not self._lines.is_first(task):
-            self.records.add(queue.held, task)
-        else:
-            self._make_ready(queue, task)
+        for task in tasks:
+            self.open_bytes += task.size
+            if task.deaths or task.stops or task.declined or task.expires:
+                for table, key, value in self._rare_rows(queue, task):
+                    table.add(key, value)
+            if task.pause:
+                self.unchecked[task.id] = None
+            if task.run is not None:
+                continue
+            if state == "delayed":
+                self.records.add(queue.delayed, task)
+                queue.due.add(time_key(task.due) + number_key(task.order), (task.due, task.order))
+            elif task.key and not self._lines.is_first(task):
+                self.records.add(queue.held, task)
+            else:
+                self._make_ready(queue, task, are_new)
+        if first.run is not None:
+            self._index_runs(queue, list(map(self.records.arguments.read, tasks)), first.run)
 
     def remove(self, task: TaskRecord) -> None:
-        """Remove a task, given as it is stored. Its arguments and its line stay."""
-        queue = self.queues[task.name]
-        state = task.state
-        queue.counts[state] -= 1
+        self.remove_all([task])
+
+    def remove_all(self, tasks: Sequence[TaskRecord]) -> None:
+        """Remove tasks with one name and state, given as they are stored.
+
+        Their arguments and their lines stay. Running ones must have the same process, pool and ttl.
+        """
+        first = tasks[0]
+        queue = self.queues[first.name]
+        state = first.state
+        queue.counts[state] -= len(tasks)
         if state in ENDED:
-            self._count_ended(queue, task, -task.size)
-            self.records.remove(queue.failed if state == "failed" else queue.results, task)
+            for task in tasks:
+                self._count_ended(queue, task, -task.size)
+                self.records.remove(queue.failed if state == "failed" else queue.results, task)
             return
-        self.open_bytes -= task.size
-        if task.deaths or task.stops or task.declined or task.expires:
-            for table, key, _ in self._rare_rows(queue, task):
-                table.remove(key)
-        if task.pause:
-            self.unchecked.pop(task.id, None)
-        if task.run is not None:
-            self._unindex_run(queue, task, task.run)
-        elif state == "delayed":
-            self.records.remove(queue.delayed, task)
-            queue.due.remove(time_key(task.due) + number_key(task.order))
-        elif task.key and not self._lines.is_first(task):
-            self.records.remove(queue.held, task)
-        elif self.spaced.pop(task.id, None) is not None:
-            self.stirred[queue.name] = queue
-        else:
-            lane = task.priority, task.module
-            self.records.remove(queue.ready[lane], task)
-            if not queue.ready[lane]:
-                del queue.ready[lane]
+        for task in tasks:
+            self.open_bytes -= task.size
+            if task.deaths or task.stops or task.declined or task.expires:
+                for table, key, _ in self._rare_rows(queue, task):
+                    table.remove(key)
+            if task.pause:
+                self.unchecked.pop(task.id, None)
+            if task.run is not None:
+                continue
+            if queue.fresh.pop(task.id, None) is not None:
+                del self.fresh[task.id]
+            elif state == "delayed":
+                self.records.remove(queue.delayed, task)
+                queue.due.remove(time_key(task.due) + number_key(task.order))
+            elif task.key and not self._lines.is_first(task):
+                self.records.remove(queue.held, task)
+            elif self.spaced.pop(task.id, None) is not None:
+                self.stirred[queue.name] = queue
+            else:
+                lane = task.priority, task.module
+                self.records.remove(queue.ready[lane], task)
+                if not queue.ready[lane]:
+                    del queue.ready[lane]
+        if first.run is not None:
+            self._unindex_runs(queue, tasks, first.run)
 
     def delete(self, task: TaskRecord) -> None:
         """Remove an ended task for good."""
@@ -137,20 +162,37 @@ class TaskStore(TaskBase[StoredQueue]):
         if _may_expire(task):
             yield self.expiring, _expiry_key(task), (task.expires, task.id)
 
-    def _make_ready(self, queue: StoredQueue, task: TaskRecord) -> None:
+    def _make_ready(self, queue: StoredQueue, task: TaskRecord, is_new: bool = False) -> None:
         self.stirred[task.name] = queue
+        other = next(iter(queue.fresh.values()), task)
         if task.deaths >= self.policy.spaced_after:
             self.spaced[task.id] = self.records.arguments.read(task)
+        elif is_new and self.holds_fresh and not queue.ready and task.priority == other.priority and task.module == other.module:
+            queue.fresh[task.id] = self.fresh[task.id] = task
         else:
+            if queue.fresh:
+                self.store_fresh()
             self.records.add(queue.open_ready(task.priority, task.module), task)
 
-    def add_due(self, task: TaskRecord) -> None:
-        """Let a new task wait for a slot, behind the earlier tasks of its key."""
+    def store_fresh(self) -> None:
+        """Move the `fresh` tasks into their tables. Call it at the end of each command."""
+        for task in self.fresh.values():
+            queue = self.queues[task.name]
+            del queue.fresh[task.id]
+            self.records.add(queue.open_ready(task.priority, task.module), task)
+        self.fresh.clear()
+
+    def add_due(self, task: TaskRecord, is_new: bool = False) -> None:
+        """Let a task wait for a slot, behind the earlier tasks of its key.
+
+        Args:
+            is_new: The current command has enqueued it, so it may be `fresh`.
+        """
         order = self.next_order()
         waiting = replace(task, order=order, state="waiting", turn=task.turn or order, pause=0, awaits=0)
         if task.key and not task.turn:
             self._lines.join(waiting)
-        self.add(waiting)
+        self.add_all([waiting], is_new)
 
     def become_due(self, task: TaskRecord, **changes: Any) -> None:
         """Like `add_due`, for a stored task."""
@@ -193,6 +235,9 @@ class TaskStore(TaskBase[StoredQueue]):
         Args:
             skipped: The ids of the tasks to leave out, and (name, module) for all tasks of a module.
         """
+        for task in queue.fresh.values():
+            if task.id not in skipped and (queue.name, task.module) not in skipped:
+                return task
         ready = queue.ready
         if len(ready) <= 1 and not skipped:
             return ready[max(ready)].first() if ready else None
@@ -202,10 +247,16 @@ class TaskStore(TaskBase[StoredQueue]):
                 break
             if (queue.name, module) not in skipped:
                 table = ready[priority, module]
-                task = next((each for each in table if each.id not in skipped), None) if skipped else table.first()
-                if task is not None and (best is None or task < best):
-                    best = task
+                first = next((each for each in table if each.id not in skipped), None) if skipped else table.first()
+                if first is not None and (best is None or first < best):
+                    best = first
         return best
+
+    def all_ready(self, queue: StoredQueue) -> Iterable[TaskRecord]:
+        """Return the next tasks of a queue in order, as far as one table has them."""
+        if len(queue.ready) > 1:
+            return filter(None, [self.next_ready(queue)])
+        return queue.ready[max(queue.ready)].from_first() if queue.ready else queue.fresh.values()
 
     def next_delayed(self, queue: StoredQueue) -> TaskRecord | None:
         first = queue.due.first()

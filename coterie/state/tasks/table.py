@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 
 from coterie.state.commands import NOTHING, Counted, Done, Granted, Refused, Result, Taken
 from coterie.state.limits import BEFORE_FORMAT_8
 from coterie.state.tasks import failures, ids, times
-from coterie.state.tasks.attempts import RunningAttempt
+from coterie.state.tasks.attempts import RunningAttempt, succeed
 from coterie.state.tasks.base import UNTIMED, TaskAssigned, TaskTrouble
 from coterie.state.tasks.commands import (
     ENDED,
@@ -82,7 +82,7 @@ class TaskTable(TaskStore):
             task.order = self.next_order()
             self.add(task)
         else:
-            self.add_due(task)
+            self.add_due(task, is_new=True)
         return Done(index)
 
     def _refusal_for_failures(self, command: Enqueue, task: TaskRecord) -> Refused | None:
@@ -110,7 +110,7 @@ class TaskTable(TaskStore):
         lent = max(0, min(command.lent, command.slots))
         rest = (*options, command.function, command.queue, command.pool, command.hooks, command.overdue, command.ahead)
         worker = Worker(command.node, command.process, command.slots - lent, command.ttl, command.timeout, index, since, *rest)
-        worker = worker._replace(lent=lent, awaited=command.awaited, module=command.module, interval=command.interval)
+        worker = worker._replace(lent=lent, awaited=command.awaited, module=command.module, interval=command.interval, share=command.share)
         self.add_worker(queue, worker, command.pool_slots)
         queue.adopt_options()
         if before is None and self.spaced and not self.settles_at:
@@ -137,6 +137,33 @@ class TaskTable(TaskStore):
         return Done(index)
 
     def end_attempt(self, command: EndAttempt, index: int) -> Result:
+        return self.end_attempts([command], index)[0]
+
+    def end_attempts(self, commands: Sequence[EndAttempt], index: int) -> list[Result]:
+        """Apply reports in their order. Consecutive successes end their tasks together."""
+        results: list[Result] = []
+        done = Done(index)
+        successes: dict[str, EndAttempt] = {}
+        shared: tuple[object, ...] = ()  # The tasks of `successes` have these values in common.
+        for command in commands:
+            task = self.running.get(command.id)
+            own: tuple[object, ...] = ()
+            if task is not None and (run := task.run) is not None and run.token == command.token and command.ending == "succeeded":
+                own = task.name, run.node, run.process, run.pool, run.ttl, self.is_step(task) and task.id
+            if successes and (own != shared or command.id in successes):
+                succeed(self, successes.values())
+                successes = {}
+            if own and command.id in self.running:
+                successes[command.id] = command
+                shared = own
+                results.append(done)
+            else:
+                results.append(self._end_otherwise(command, index))
+        if successes:
+            succeed(self, successes.values())
+        return results
+
+    def _end_otherwise(self, command: EndAttempt, index: int) -> Result:
         if (attempt := self._attempt(command, index)) is not None:
             return Done(index) if attempt.report(command) else NOTHING
         task = self.records.find(command.id)

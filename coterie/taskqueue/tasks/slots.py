@@ -32,6 +32,8 @@ LOOK_AGAIN: Final = 1.0  # This many seconds pass between checks whether a waiti
 LASTING: Final = 0.1  # After running for this many seconds, an attempt stops counting against the step of the `Intake`.
 RESERVE: Final = 3  # A process reserves as many tasks of a short function as it finishes during this many commits.
 MAX_AHEAD: Final = 128  # The reserve holds at most this many tasks of one name.
+SHARES: Final = 4  # With a reserve of at least half of `MAX_AHEAD`, a process takes one in this many of those tasks at once.
+WAKE_UP: Final = 0.0002  # A function that takes fewer seconds is not worth waking a second process, so it fills the whole reserve first.
 SAMPLE: Final = 16  # The size of the reserve is computed again after this many attempts.
 SAMPLE_TIME: Final = 1.0  # The `SAMPLE` attempts must end within this many seconds. A function that runs less often needs no reserve.
 
@@ -49,6 +51,7 @@ class Registration:
     sampled_seconds: float = 0.0
     sampled_at: float = -math.inf
     lane_pause: LanePause = attrs.field(factory=LanePause)
+    streams: bool = False  # This is true if those attempts were shorter than `WAKE_UP`.
     most: int = USUAL_STEP  # The speed of the node allows this many slots.
     item: Item | None = None  # This item holds the registration's lease. It is None while the process is not registered.
     # The cluster has confirmed this `Work`, stored without the time and the slots of the pool. With None, it must be sent again.
@@ -73,8 +76,10 @@ class Registration:
         mean = max(self.sampled_seconds / self.sampled, 1e-6)
         self.begin_sample(now)
         fits = min(MAX_AHEAD, int(self.options.concurrency * RESERVE * commit / mean)) if mean < commit else 0
+        streamed = self.streams
+        self.streams = mean < WAKE_UP * (3 if streamed else 1)
         if self.options.limit or self.options.timeout or self.ahead / 3 <= fits < 2 * self.ahead or fits == self.ahead:
-            return False  # A small change is not worth the command that it costs.
+            return self.streams != streamed  # A small change is not worth the command that it costs.
         self.ahead = fits
         return True
 
@@ -82,6 +87,13 @@ class Registration:
         self.sampled = 0
         self.sampled_seconds = 0.0
         self.sampled_at = now
+
+    @property
+    def share(self) -> int:
+        """See `Work.share`."""
+        if self.streams:
+            return self.ahead
+        return self.ahead // SHARES if self.ahead >= MAX_AHEAD // 2 else 0
 
 
 class Slots:
@@ -298,8 +310,9 @@ class Slots:
             awaited=self._awaited(registration) if registration.recursive else (),
             module=options.module,
             interval=options.interval,
+            share=registration.share if may_reserve else 0,
         )
-        return work._replace(slots=LEAVING, overdue=(), ahead=0, awaited=()) if self._runner.leaving else work
+        return work._replace(slots=LEAVING, overdue=(), ahead=0, share=0, awaited=()) if self._runner.leaving else work
 
     def _send(self, registration: Registration, work: Work, pool_slots: int) -> None:
         registration.sending = True

@@ -153,14 +153,15 @@ def obeying_counts_as_success() -> Patch:
 def failures_evict_results() -> Patch:
     """Failed tasks and results share one budget."""
 
-    def end(store: Any, *given: Any) -> Any:
-        ended = endings.end(store, *given)
+    original = endings.end_all
+
+    def end_all(store: Any, *given: Any) -> None:
+        original(store, *given)
         for queue in store.queues.values():
             while queue.results and store.result_bytes + store.failed_bytes > store.limits.ended_bytes:
                 store.remove(next(iter(queue.results)))
-        return ended
 
-    return attempts, "end", end
+    return attempts, "end_all", end_all
 
 
 def handed_over_after_its_own_grace() -> Patch:

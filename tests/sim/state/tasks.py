@@ -79,9 +79,12 @@ class TaskChecks:
 
     # -- commands -----------------------------------------------------------------------------------------------------------------
 
-    def applied(self, state: SharedState, command: Any, result: object) -> list[TaskRecord]:
-        """Check the effects of one command. Returns the tasks that it has started."""
-        self._note_command(state, command, result)
+    def applied(self, state: SharedState, results: list[tuple[Any, object]]) -> list[TaskRecord]:
+        """Check the effects of the commands of one record. Returns the tasks that it has started."""
+        for command, result in results:
+            self._note_command(state, command, result)
+        first = results[0][0]
+        reports = {command.id: command for command, result in results if isinstance(command, EndAttempt) and result != NOTHING}
         if not state.tasks.used:
             return []
         last_records = [change.task for change in state.changes if isinstance(change, TaskEnded)]
@@ -96,12 +99,15 @@ class TaskChecks:
                 self._kernel.fail(f"one ending: {task.id} is {task.state} after it was {before.state}")
             old, new = before.run.token if before and before.run else 0, task.run.token if task.run else 0
             if before is not None and old not in (0, new):
-                self._attempt_ended(before, task, command)
+                self._attempt_ended(before, task, reports.get(task.id, first))
             if new not in (0, old):
                 started.append(task)
                 self._assigned[task.id] = self._kernel.now
         for task in ended.values():
-            self._task_ended(task, earlier.get(task.id), command)
+            self._task_ended(task, earlier.get(task.id), reports.get(task.id, first))
+        for task in started:
+            worker = state.tasks.queues[task.name].workers[task.run.node, task.run.process]
+            self._kernel.seen["tasks started in a share"] += worker.share > 0
         if self._is_strict:
             self._check_kept(state, earlier | ended)
             self._check_options(state)

@@ -90,17 +90,21 @@ class Truth:
         kernel, state, command = self._kernel, self.state, decode_command(record)
         self.commands += 1
         self._written_sums.append(self._written_sums[-1])
-        if command.session is not None and self._sessions.decide(self.commands, command.session, command.number).again:
+        if command.session is not None and self._sessions.decide(self.commands, command.session, command.number, len(command.more)).again:
             kernel.seen["commands repeated"] += 1
             return
         holders = {name: state.locks.holder(name) for name in state.locks} if command.op == "break_lock" else {}
         # A follower may propose a format too early, and the rules then refuse it. No other command may be ahead of the log's format.
-        decoded = decode(command.op, command.data, NEWEST_FORMAT if command.op.startswith("begin_format") else state.format)
+        items = [command.data, *command.more]
+        decoded = [decode(command.op, data, NEWEST_FORMAT if command.op.startswith("begin_format") else state.format) for data in items]
         state.actors.clock.entry, state.actors.clock.time = self.stamps[-1]
-        result = decode_result(state.apply(self.commands, command.op, command.data))
+        results = list(zip(decoded, map(decode_result, state.apply_all(self.commands, command.op, items)), strict=True))
         self._written_sums[-1] += state.take_written()
-        kernel.note("log", command.op, (state.revision, decoded, tuple(state.changes)))
-        self._applied(decoded, result)
+        kernel.note("log", command.op, (state.revision, *decoded, tuple(state.changes)))
+        if command.more:
+            kernel.seen[f"packed records of {command.op}"] += 1
+        for each in results:
+            self._applied(*each)
         for change in state.changes:
             if isinstance(change, KeyChanged):
                 self._key_changed(change)
@@ -112,7 +116,7 @@ class Truth:
                 kernel.seen[ENDS[command.op]] += 1
                 if (holder := holders.get(change.owned.name)) is not None:
                     self._protected.discard((change.owned.name, holder.token))
-        started = [task.id for task in self.tasks.applied(state, decoded, result)]
+        started = [task.id for task in self.tasks.applied(state, results)]
         started += [name for name, job in state.jobs.items() if job.running is not None and job.running.token == state.revision]
         for name in started if new else ():
             self._granted(name, state.revision)
@@ -167,9 +171,9 @@ class Truth:
         state = SharedState()
         sessions = StateSessions()
         for index, command in enumerate(map(decode_command, records), 1):
-            if command.session is None or not sessions.decide(index, command.session, command.number).again:
+            if command.session is None or not sessions.decide(index, command.session, command.number, len(command.more)).again:
                 state.actors.clock.entry, state.actors.clock.time = self.stamps[index - 1]
-                state.apply(index, command.op, command.data)
+                state.apply_all(index, command.op, [command.data, *command.more])
         problem = f"stored state: that of {node.id} doesn't match its index {len(records)}"
         try:
             self._kernel.require(stored.digest() == state.digest(), problem)

@@ -96,7 +96,7 @@ class Driven:
 
     def _propose(self, message):
         for records, _, _, reply in message.requests:
-            self.proposed += [decode(each.op, each.data) for each in map(decode_command, records)]
+            self.proposed += [decode(each.op, data) for each in map(decode_command, records) for data in (each.data, *each.more)]
             if self.commits:
                 self._later.append(lambda records=records: self.core.apply(records))
             else:

@@ -149,33 +149,42 @@ class _Builder:
             raise
         except WireError:  # Every node skips a command that it can't decode.
             return
+        items = [command.data, *command.more]
         if command.session is None:
-            self._result(command.op, command.data, parts)
+            self._results(command.op, items, parts)
             return
-        verdict = self._sessions.decide(self._index, command.session, command.number)
+        verdict = self._sessions.decide(self._index, command.session, command.number, len(command.more))
         if verdict.row is not None and not verdict.again:
-            verdict.row.settle(self._result(command.op, command.data, parts))
+            for row, result in zip([verdict.row, *verdict.more], self._results(command.op, items, parts), strict=False):
+                row.settle(result)
 
-    def _result(self, op: str, data: bytes, parts: Sequence[Part]) -> Result:
+    def _results(self, op: str, items: Sequence[bytes], parts: Sequence[Part]) -> list[Result]:
         state = self._state
-        with suppress(InvalidRequest):  # `apply` refuses an invalid command below.
-            command = decode(op, data, state.format)
-            for part in parts:
-                if (screened := part.screen(command)) is None:
-                    state.applied(self._index)
-                    return False, f"{op} failed: damage on a disk has destroyed its key".encode()
-                if screened is not command:
-                    # The command keeps its format, since a later one would change the rules for the rest of the log.
-                    data = encode_for_actor(screened, format_of(data)) if op in ACTOR_OPS else encode(screened)[1]
+        kept = [data for data in (self._screened(op, each, parts) for each in items) if data is not None]
+        if len(kept) < len(items):  # No part drops a command of tasks, and only those share records.
+            state.applied(self._index)
+            return [(False, f"{op} failed: damage on a disk has destroyed its key".encode())] * len(items)
         try:
-            return True, state.apply(self._index, op, data)
+            return [(True, result) for result in state.apply_all(self._index, op, kept)]
         except UnknownCommand, StorageError:
             raise
         except Exception as error:  # noqa: BLE001
             # A running node also continues after a command has failed.
             state.applied(self._index)
             self._losses.append(Loss("commands", op, str(self._index), f"it has failed: {describe(error)}"))
-            return False, f"{op} failed: {describe(error)}".encode(errors="replace")
+            return [(False, f"{op} failed: {describe(error)}".encode(errors="replace"))] * len(items)
+
+    def _screened(self, op: str, data: bytes, parts: Sequence[Part]) -> bytes | None:
+        """Return a command as the parts have changed it, or None if one has dropped it."""
+        with suppress(InvalidRequest):  # `apply_all` refuses an invalid command.
+            command = decode(op, data, self._state.format)
+            for part in parts:
+                if (screened := part.screen(command)) is None:
+                    return None
+                if screened is not command:
+                    # The command keeps its format, since a later one would change the rules for the rest of the log.
+                    data = encode_for_actor(screened, format_of(data)) if op in ACTOR_OPS else encode(screened)[1]
+        return data
 
     def _commit(self, least: int | None) -> None:
         """Store the state, unless its changes weigh less than `least`."""
