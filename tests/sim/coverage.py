@@ -193,6 +193,9 @@ TASKS: Final = {
         "reserved tasks handed back",
         "slow tasks among tiny ones",
         "tasks that follow in a lane",
+        "tasks reserved in a share",
+        "packed records of enqueue",
+        "packed records of end_attempt",
     ),
 }
 

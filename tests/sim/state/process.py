@@ -18,8 +18,19 @@ from coterie.sdk.holder import HolderPorts, Item
 from coterie.sdk.shared.lock_requests import LockItem, LockRequests
 from coterie.sdk.shared.map_copy import Load, MapCopies, MapCopy
 from coterie.sdk.shared.views import View
+from coterie.state.codec import encode
 from coterie.state.commands import Command
-from coterie.state.messages import MapChanges, ProcessEnded, ProcessStarted, StateCommand, StopWatch, WatchMap, WatchOwned, request
+from coterie.state.messages import (
+    MapChanges,
+    ProcessEnded,
+    ProcessStarted,
+    StateCommand,
+    StopWatch,
+    WatchMap,
+    WatchOwned,
+    request,
+    request_encoded,
+)
 from coterie.state.ownership import node_of
 from tests.sim.state.machine import Mailbox, Simulated, Thread
 from tests.sim.state.node import TIMEOUT, NodeRun, StateNode
@@ -273,6 +284,12 @@ class Process:
     def command(self, command: Command) -> LightFuture:
         answer = LightFuture()
         self.socket.post(lambda: self.ask(request(command)).pass_to(answer))
+        return answer
+
+    def commands(self, commands: list[Command]) -> LightFuture:
+        """Send several commands in one request."""
+        answer = LightFuture()
+        self.socket.post(lambda: self.ask(request_encoded([encode(each) for each in commands], None)).pass_to(answer))
         return answer
 
     def lock(self, name: str, wait: float | None, ttl: float, seconds: float | None = None) -> None:

@@ -104,7 +104,7 @@ class TaskWorld(ClientWorld):
         ]
 
     def run(self) -> None:
-        with mock.patch.object(slots, "SAMPLE", 3):
+        with mock.patch.multiple(slots, SAMPLE=3, WAKE_UP=0.002):
             super().run()
 
     def _workers(self) -> list[Process]:

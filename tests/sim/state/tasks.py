@@ -107,7 +107,7 @@ class TaskChecks:
             self._task_ended(task, earlier.get(task.id), reports.get(task.id, first))
         for task in started:
             worker = state.tasks.queues[task.name].workers[task.run.node, task.run.process]
-            self._kernel.seen["tasks started in a share"] += worker.share > 0
+            self._kernel.seen["tasks reserved in a share"] += worker.share > 0 and task.run.reserved
         if self._is_strict:
             self._check_kept(state, earlier | ended)
             self._check_options(state)

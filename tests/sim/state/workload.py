@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from typing import Any, NamedTuple
 
 from coterie.actors.runtime import LightFuture
 from coterie.sdk.calls.core import TaskOptions
+from coterie.state.messages import outcomes_of
 from coterie.state.tasks.commands import ChangeTasks, Enqueue
 
 HARMFUL = ("kills", "hangs", "freezes")
@@ -45,6 +47,7 @@ class Workload:
         self.plans: dict[str, Plan] = {}
         self.cancelled: set[str] = set()
         self._numbers, self._harmful = itertools.count(1), 0
+        self._batch: list[tuple[Enqueue, LightFuture]] | None = None  # These tasks wait for the end of `batch`.
 
     def _options(self, name: str) -> TaskOptions:
         choice, features = self._kernel.random.choice, self.features
@@ -82,8 +85,9 @@ class Workload:
         kernel, choice = self._kernel, self._kernel.random.choice
         if ("bursts" in self.features or "reserves" in self.features) and kernel.chance(0.2):
             name = choice(self.names)
-            for _ in range(12):
-                self._enqueue_any(process, name, Plan("tiny" if kernel.chance(0.9) else "usual"), 0.2)
+            with self.batch(process):
+                for _ in range(12):
+                    self._enqueue_any(process, name, Plan("tiny" if kernel.chance(0.9) else "usual"), 0.2)
         for _ in range(choice((1, 1, 3))):
             name = choice(self.names)
             self._enqueue_any(process, name, Plan(self._kind(name), kernel.random.randrange(len(self.versions))), 1.0)
@@ -123,7 +127,27 @@ class Workload:
         task_id, queue, stored = f"t{next(self._numbers)}", self.versions[0][name].queue, LightFuture()
         self.plans[task_id] = plan
         acknowledged = self._world.truth.tasks.acknowledged  # of this epoch
-        answer = process.command(Enqueue(task_id, name, b"", time=process.milliseconds(), queue=queue.removeprefix("default"), **options))
-        answer.on_done(lambda: stored.set(not answer.error and not isinstance(answer.get().outcomes[0], Exception)))
         stored.on_done(lambda: stored.get() and acknowledged.add(task_id))
+        task = Enqueue(task_id, name, b"", time=process.milliseconds(), queue=queue.removeprefix("default"), **options), stored
+        if self._batch is None:
+            self._send(process, [task])
+        else:
+            self._batch.append(task)
         return task_id, stored
+
+    @contextlib.contextmanager
+    def batch(self, process: Any) -> Iterator[None]:
+        """Send the tasks of a block in requests of five."""
+        tasks = self._batch = []
+        yield
+        self._batch = None
+        for part in itertools.batched(tasks, 5, strict=False):
+            self._send(process, part)
+
+    def _send(self, process: Any, tasks: Any) -> None:
+        def answered() -> None:
+            for (_, stored), outcome in zip(tasks, outcomes_of(answer, len(tasks)), strict=True):
+                stored.set(isinstance(outcome, bytes))
+
+        answer = process.commands([command for command, _ in tasks])
+        answer.on_done(answered)
