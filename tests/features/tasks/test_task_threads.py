@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import sys
 import threading
 import types
@@ -11,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from coterie import Cluster, Retry, TaskTimeout, current_run
+from coterie import Cluster, Retry, TaskFailed, TaskTimeout, current_run
 from coterie.sdk.calls import hogs, places
 from coterie.service import runner as actor
 from coterie.taskqueue.tasks import task_results
@@ -318,3 +319,50 @@ def test_a_task_that_computes_in_a_web_worker_gets_a_warning(cluster, monkeypatc
 )
 def test_only_tasks_that_hold_the_interpreter_are_blamed(waits, used, total, warns):
     assert ("the task resize computes" in hogs.complaint(waits, {"resize": used, "mail": 0.001}, total)) == warns
+
+
+@pytest.mark.parametrize("kind", ["plain", "async"])
+def test_each_task_of_a_quick_stream_keeps_its_own_context_and_ending(cluster, kind):
+    """Most of these tasks follow each other in lanes. No task may notice that."""
+    earlier = contextvars.ContextVar("earlier", default=None)
+    calls = []
+    blocks = threading.Event()
+
+    def work(number: int) -> str:
+        run = current_run()
+        calls.append(number)
+        assert earlier.get() is None
+        earlier.set(number)
+        if number % 100 == 40:
+            raise ValueError(number)
+        if number % 100 == 80:
+            run.report(number)
+        return run.id
+
+    def plain(number: int) -> str:
+        if number == 310:
+            blocks.set()
+            current_run().stopping.wait()
+        return work(number)
+
+    async def coroutine(number: int) -> str:
+        if number == 310:
+            blocks.set()
+            await asyncio.Event().wait()
+        return work(number)
+
+    task = cluster.task(name=f"stream-{kind}", concurrency=2, retries=0)(plain if kind == "plain" else coroutine)
+    with cluster.batch():
+        results = [task.enqueue(number) for number in range(500)]
+    blocked = results[310]
+    others = {number: result for number, result in enumerate(results) if result is not blocked}
+    for number, result in others.items():
+        if number % 100 == 40:
+            with pytest.raises(TaskFailed, match=f"ValueError: {number}"):
+                result.result(30)
+        else:
+            assert result.result(30) == result.id
+    assert sorted(calls) == list(others)
+    assert blocks.wait(30)
+    blocked.cancel()
+    eventually(lambda: blocked.status() == "cancelled")
