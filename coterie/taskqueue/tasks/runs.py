@@ -73,7 +73,8 @@ class TaskRuns:
                 # A snapshot may be older than an answer, and a restarted node repeats its latest commands.
                 self._take(task, maybe_ended=message.snapshot or key[1] <= self._newest)
             elif task.run is not None and task.run.cancelled:
-                self.close_lanes()
+                if (lane := self._lanes.get(task.name)) is not None:
+                    self._close(lane)
                 self._cancel(self._reports.open[key], task.run.forced)
         self._newest = max([self._newest, *[token for _, token in tasks]])
 
@@ -211,6 +212,11 @@ class TaskRuns:
         for lane in tuple(self._lanes.values()):
             self._close(lane)
 
+    def _close_behind(self, attempt: Attempt) -> None:
+        """Close the lane in which this attempt runs, if that is open."""
+        if (lane := self._lanes.get(attempt.task.name)) is not None and lane.current is attempt:
+            self._close(lane)
+
     def _close(self, lane: Lane) -> None:
         """Report what has ended in a lane, and give its slot to the attempt that runs."""
         lane.close()
@@ -234,13 +240,13 @@ class TaskRuns:
 
     def progress(self, attempt: Attempt, progress: Progress) -> None:
         """Store what a function reports. Of frequent reports, only the latest is sent."""
-        self.close_lanes()
+        self._close_behind(attempt)
         attempt.progress = progress
         self._wake(attempt.progress_at)
 
     def waits(self, attempt: Attempt, name: str) -> None:
         """Note that a function waits for a task of this name, until `resumes`."""
-        self.close_lanes()
+        self._close_behind(attempt)
         attempt.waits += 1
         self.slots.note_waits(attempt, name)
         self._freed = True

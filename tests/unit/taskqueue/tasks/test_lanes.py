@@ -140,6 +140,14 @@ def test_the_progress_of_a_follower_arrives_before_its_ending(process):
     assert [type(each) for each in process.ends if each.id == "b"] == [NoteAttempt, EndAttempt]
 
 
+def test_the_progress_of_a_long_task_closes_no_lane_beside_it():
+    process = Quick()
+    process.give("long")
+    process.send("abc")
+    process.runs.progress(process.lanes[0].first, Progress(1, 2))
+    assert process.perform(process.lanes[1]).task.id == "b"
+
+
 def test_a_follower_that_had_a_slot_leaves_proof_only_when_it_is_called(tmp_path):
     presence.announce(tmp_path, "p")
     try:
