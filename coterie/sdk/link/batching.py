@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -64,14 +65,23 @@ class Batch[Waiter]:
         self._size += len(command[1])
         self.full = len(self.commands) == MAX_BATCH or self._size > MAX_BATCH_BYTES
 
-    def send(self, node: Callable[[], Link], answered: Callable[[LightFuture], object], *, continues: bool = False) -> None:
-        """Send the request. `answered` gets its future once, even if sending fails."""
+    def send(
+        self, node: Callable[[], Link], answered: Callable[[LightFuture], object], *, continues: bool = False, waits: bool = False
+    ) -> None:
+        """Send the request. `answered` gets its future once, even if sending fails.
+
+        Args:
+            waits: This thread writes the request and reads the answer, which saves two thread switches. It can't be `of_record`.
+        """
         answer = LightFuture()
         answer.on_done(partial(answered, answer))
         try:
             message = self.sent = request_encoded(self.commands, self.timeout)
             message.continues = continues
-            reserve.submit(node(), message, self.of_record).pass_to(answer)
+            if waits:
+                answer.set(node().ask(message))
+            else:
+                reserve.submit(node(), message, self.of_record).pass_to(answer)
         except BaseException as error:
             if not is_interruption(error):
                 answer.fail(error)
@@ -86,6 +96,27 @@ class Batch[Waiter]:
 
 def interrupted() -> Indeterminate:
     return Indeterminate("the thread that sent the task was interrupted: the task may or may not run")
+
+
+def _may_be_interrupted() -> bool:
+    """Return whether a signal or a timeout of gevent may raise an error in this thread."""
+    return threading.current_thread() is threading.main_thread() or bool(green.patcher())
+
+
+class _Gathering:
+    """The wait of `Combiner._send_soon` for `count` commands."""
+
+    def __init__(self, count: int) -> None:
+        self.count = count
+        self.bell = green.Bell()  # It ends the wait, after another thread has sent the commands.
+        self.unsent = [True]
+
+    def claim(self) -> bool:
+        """Return True to exactly one thread, which must send the commands."""
+        try:
+            return self.unsent.pop()
+        except IndexError:
+            return False
 
 
 class Combiner:
@@ -103,7 +134,7 @@ class Combiner:
         self._busy, self._forks = False, forks.count
         # This holds the number of threads that may enqueue again, and the time until which the first of them waits for the others.
         self._expected = 0, -math.inf
-        self._wake_at_count: tuple[int, green.Bell] | None = None  # The bell wakes `_send_soon` once the given number of commands wait.
+        self._gathering: _Gathering | None = None
 
     def apply(self, command: Command) -> Outcome:
         """Return a command's encoded result. Errors are returned or raised."""
@@ -125,19 +156,21 @@ class Combiner:
         self._waiting.append((encoded, reply))
         if is_first:
             self._send_soon(expected)
-        elif (wake := self._wake_at_count) is not None and len(self._waiting) >= wake[0]:
-            wake[1].ring()
-        if self._busy:  # If nothing is busy, the earlier request ended before it could see this command.
-            with contextlib.suppress(pykka.Timeout):
-                reply.get(timeout=LINGER)
-        if not reply.done:
+        elif (gathering := self._gathering) is not None and len(self._waiting) >= gathering.count and gathering.claim():
+            try:
+                self._send_waiting(waits=not _may_be_interrupted())  # An interruption of the wait would fail the other threads' tasks.
+            finally:
+                gathering.bell.ring()
+        try:  # If nothing is busy, the earlier request ended before it could see this command.
+            outcome = reply.get(timeout=LINGER if self._busy else 0)
+        except pykka.Timeout:
             self._send_waiting()
-        outcome = reply.get()
+            outcome = reply.get()
         if isinstance(outcome, BaseException) and may_use_reserve(outcome) and is_of_record():  # New work can't join this repeat.
             outcome = reserve.ask(self._node(), request_encoded([encoded], None)).result
         return outcome
 
-    def _send_waiting(self) -> None:
+    def _send_waiting(self, waits: bool = False) -> None:
         self._busy = False
         while self._waiting:
             batch: Batch[LightFuture[Outcome]] = Batch()
@@ -146,7 +179,10 @@ class Combiner:
                     batch.add(*self._waiting.popleft())
             if batch.commands:
                 self._busy = True
-                batch.send(self._node, partial(self._answered, batch))
+                is_last = waits and not self._waiting
+                batch.send(self._node, partial(self._answered, batch), waits=is_last)
+                if is_last:  # `_answered` has decided about the commands that came meanwhile.
+                    return
 
     def _answered(self, batch: Batch[LightFuture[Outcome]], answer: LightFuture) -> None:
         expected = min(len(self._waiting) + len(batch.commands), MAX_BATCH)
@@ -171,23 +207,23 @@ class Combiner:
         """Let the threads that have just got their answers join the next request.
 
         Otherwise threads that enqueue in a loop would form two groups, which take turns.
-        The request leaves when the last one is back, or when tasks stop arriving, since a thread may never come back.
+        The last thread that comes back sends the request. Since a thread may never come back, it also leaves when tasks stop arriving.
         """
+        gathering = _Gathering(expected)
         try:
             self._busy = True
             self._expected = 0, -math.inf
-            all_back = green.Bell()
-            self._wake_at_count = expected, all_back
+            self._gathering = gathering
             before = -1
             for _ in range(MOST_GATHERS):
                 count = len(self._waiting)
-                if count >= expected or count == before:
+                if not gathering.unsent or count >= expected or count == before:
                     break
                 before = count
-                all_back.wait(GATHER)
+                gathering.bell.wait(GATHER)
         finally:  # The commands must be sent even if a signal interrupts the caller's thread.
-            self._wake_at_count = None
-            self._send_waiting()
+            if gathering.claim():
+                self._send_waiting()
 
 
 class Batcher:
