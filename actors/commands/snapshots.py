@@ -53,6 +53,7 @@ class Snapshots:
         self.storing = False
         self._tried = 0  # This is the index of the last command at the latest attempt to take a snapshot.
         self._bytes = 0  # This counts the bytes of commands since that attempt.
+        self._packed = 0  # Since then, this many commands have had no index of their own.
 
     @property
     def index(self) -> int:
@@ -64,9 +65,14 @@ class Snapshots:
         if head is not None and head.index >= self.index:
             self._head = head
 
-    def applied(self, size: int) -> None:
-        """Count the bytes of commands that were sent to the handler."""
+    def applied(self, size: int, packed: int = 0) -> None:
+        """Count the bytes of applied commands, and those commands that share a record.
+
+        Args:
+            packed: The number of commands, minus that of their records.
+        """
         self._bytes += size
+        self._packed += packed
 
     def due(self, position: int) -> bool:
         """Return whether to take a snapshot as of the command `position` now."""
@@ -74,7 +80,7 @@ class Snapshots:
         # A large state takes longer to write than its commands take to apply.
         if self._channel != COMMANDS_TOPIC and self._head is not None:
             every = min(max(every, self._head.size // COMMAND_BYTES), LONGEST_WAIT * every)
-        if self.storing or commands <= 0 or (commands < every and self._bytes < self._most_bytes):
+        if self.storing or commands <= 0 or (commands + self._packed < every and self._bytes < self._most_bytes):
             return False
         self.begun(position)
         return True
@@ -82,7 +88,7 @@ class Snapshots:
     def begun(self, position: int) -> None:
         """Count the commands for the next snapshot from `position` on."""
         self._tried = position
-        self._bytes = 0
+        self._bytes = self._packed = 0
 
     def saves_commands(self, position: int) -> bool:
         """Return whether restoring is cheaper than applying commands after `position`."""

@@ -356,11 +356,13 @@ class StateActor(Actor[StateMessage]):
             elif batches and batches[0].first_seq <= progress.applied + 1:
                 batch = batches[0]
                 skip = progress.applied + 1 - batch.first_seq
-                most -= self.core.apply(batch.records[skip : skip + most], batch.index, batch.time, deadline, most)
+                before = progress.applied
+                commands = self.core.apply(batch.records[skip : skip + most], batch.index, batch.time, deadline, most)
+                most -= commands
                 self._report_soon()
                 if progress.applied < batch.first_seq + skip:  # the next command needs the actor's own thread, or an upgrade
                     break
-                self._snapshots.applied(0 if skip else batch.size)
+                self._snapshots.applied(0 if skip else batch.size, commands - (progress.applied - before))
                 self._log_index = batch.index
                 if clock.now() > deadline:
                     break

@@ -20,13 +20,14 @@ FOUND_BY: dict[str, int] = {
     "waiting_parents_are_unbounded": 1,
     "cancelled_task_runs_again": 5,
     "check_asks_about_the_process": 7,
-    "handed_over_after_its_own_grace": 1,
-    "obeying_counts_as_success": 136,
+    "handed_over_after_its_own_grace": 4,
+    "obeying_counts_as_success": 162,
     "options_outlive_their_process": 7,
-    "cancel_forgets_earlier_attempts": 1,
-    "keep_follows_the_worker": 2,
-    "priority_counts_only_within_a_name": 1,
-    "reserved_task_stays": 7,
+    "cancel_forgets_earlier_attempts": 2,
+    "keep_follows_the_worker": 9,
+    "priority_counts_only_within_a_name": 2,
+    "freed_thread_serves_only_its_name": 1,
+    "permit_is_never_used_up": 2,
 }
 SEEDS_FOR_A_BUG = 200
 

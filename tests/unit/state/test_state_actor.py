@@ -36,7 +36,7 @@ from coterie.state.messages import (
     request_encoded,
 )
 from coterie.state.stores.commands import DeleteStored, PutStored
-from coterie.state.tasks.commands import SetTaskPolicy
+from coterie.state.tasks.commands import Enqueue, SetTaskPolicy
 from tests.support.cores.actors import actor_of
 from tests.support.cores.command_handlers import InMemory, fill, register
 from tests.support.cores.replication import cluster
@@ -139,6 +139,16 @@ def test_state_survives_a_restart(reopen):
         assert apply(n1, Delete("flags", "0")).revision > start + 35
         assert [key for key, _ in read(n1, "items", "flags")] == ["1", "2", "3", "4", "5", "6"]
         assert read(n1, "get", "flags", "6") == [b"34", start + 35, None]
+
+
+def test_each_task_of_a_packed_record_counts_towards_the_next_commit():
+    with cluster("n1", every=100, gap=0.0) as (n1, _):
+        begin_formats(n1)
+        n1.replication.state.ask(StoreState(), timeout=10)
+        tasks = [encode(Enqueue(f"t{number}", "mail", b"")) for number in range(100)]
+        index = n1.replication.state.ask(request_encoded(tasks, None), timeout=10).index
+        assert index < 10
+        eventually(lambda: n1.buffer.state_head(STATE_TOPIC).index >= index)
 
 
 @pytest.mark.parametrize("at_once", [True, False])
