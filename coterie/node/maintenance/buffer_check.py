@@ -258,6 +258,7 @@ class BufferCheck:
             return
         count = size = last = 0
         before = ROWS
+        following: list[object] = []  # The next command of a packed record would have this index, session and number.
         for key, value in self._view.rows(table):
             if len(key) != 12:
                 report.damage("state", f"a block of {the_state} has the key {key.hex()}, which does not consist of a command and a number")
@@ -286,7 +287,9 @@ class BufferCheck:
                 report.damage("state", f"{what} has results of commands, which must come before the handler's own blocks")
             before = kind
             for row in items if kind != CHUNKS else ():
-                if not last < row[0] <= head.index:
+                shares_record = list(row[:3]) == following
+                following = [row[0], row[1], row[2] + 1]
+                if not (shares_record or last < row[0] <= head.index):
                     report.damage(
                         "state",
                         f"{the_state} up to command {head.index} has the result of command {row[0]} after the result of command {last}",

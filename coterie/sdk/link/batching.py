@@ -99,7 +99,7 @@ def interrupted() -> Indeterminate:
 
 
 def _may_be_interrupted() -> bool:
-    """Return whether a signal or a timeout of gevent may raise an error in this thread."""
+    """Return whether a signal or gevent may raise an error in this thread."""
     return threading.current_thread() is threading.main_thread() or bool(green.patcher())
 
 

@@ -22,7 +22,7 @@ def end(store: TaskStore, task: TaskRecord, state: TaskState, error: str, time: 
 
 
 def end_all(store: TaskStore, stored: Sequence[TaskRecord], endings: Sequence[TaskRecord]) -> None:
-    """End tasks of one name in the same state, and release their slots and their keys.
+    """End tasks of one name in the same state, and release their slots and keys.
 
     The task of a step must come alone, since its actor may change other tasks in response.
 

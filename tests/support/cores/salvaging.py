@@ -21,7 +21,7 @@ from coterie.node.maintenance.pending import replayed
 from coterie.node.maintenance.salvage.build import build
 from coterie.node.maintenance.salvage.losses import Loss
 from coterie.node.maintenance.stopped import stopped_node
-from coterie.proto.command import STATE_TOPIC, decode_command, encode_command
+from coterie.proto.command import STATE_TOPIC, decode_command, encode_command, encode_packed
 from coterie.proto.command_state import chunk_blocks
 from coterie.proto.raft_codec import encode_configuration
 from coterie.proto.raft_messages import COMMAND, CONFIGURATION, Configuration, LogEntry
@@ -88,6 +88,13 @@ class History:
             self.state.actors.clock.entry = self.batches[-1].index
             self.state.actors.clock.time = self.now / 1000
             assert not isinstance(result := decode_result(self.state.apply(index, *encode_in_earliest_format(command))), Refused), result
+
+    def do_packed(self, *commands: Command) -> None:
+        """Like `do`, for commands of one kind that share a record."""
+        index = self.state.index + 1
+        ops, items = zip(*map(encode_in_earliest_format, commands), strict=True)
+        self._add(STATE_TOPIC, index, encode_packed(ops[0], items, bytes(8), 1, f"session-{index}"))
+        self.state.apply_all(index, ops[0], items)
 
     def end(self, task: str, ending: str, **more: Any) -> None:
         self.do(EndAttempt(task, self.state.tasks.running[task].run.token, ending, b"result", time=NOW, **more))

@@ -26,7 +26,7 @@ from coterie.state.commands import PutKey
 from coterie.state.durable.commands import BEGIN_FORMAT, SendMail
 from coterie.state.durable.messages import Mail, ticket_of
 from coterie.state.stores.commands import AddPart, IncrStored
-from coterie.state.tasks.commands import Enqueue, Work
+from coterie.state.tasks.commands import EndAttempt, Enqueue, Work
 from tests.support.cores.salvaging import BUDGET, LATER, NOW, History, contents, damage, flipped, state_in
 from tests.support.cores.stored import change, fingerprints, make, rows
 
@@ -95,6 +95,19 @@ def test_later_acknowledgements_end_the_same_tasks(tmp_path: Path, queue: str, t
     damage(path, b"t", text)
     new, losses = salvaged(path)
     assert losses == differences(history, new) == set()
+
+
+def test_a_replay_and_a_salvage_apply_each_command_of_a_packed_record(tmp_path: Path) -> None:
+    history = History()
+    history.do(BEGIN_FORMAT[FORMAT_15](), Work("packed", "n1", "p", 2, 10, time=NOW))
+    history.do_packed(*[Enqueue(name, "packed", b"", time=NOW) for name in "abcde"])
+    history.do_packed(*[EndAttempt(name, history.state.revision, "succeeded", time=NOW) for name in "ab"])
+    path = history.store(tmp_path / "n1")
+    new, losses = salvaged(path)
+    assert losses == set()
+    for each in path, new:
+        with state_in(each) as state:
+            assert [state.tasks.records[name].state for name in "abcde"] == ["succeeded", "succeeded", "running", "running", "waiting"]
 
 
 class WithModules(History):
