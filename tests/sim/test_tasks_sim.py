@@ -50,6 +50,12 @@ def test_a_rate_holds_through_faults(fault):
     assert run(0, focus=("rates", "bursts", "shared", fault)).kernel.seen["tasks started with a rate"]
 
 
+@pytest.mark.ci
+@pytest.mark.parametrize("fault", ["kill", "stop_worker", "pause_process"])
+def test_lanes_keep_the_promises_through_faults(fault):
+    assert sum(run(seed, focus=("reserves", fault)).kernel.seen["tasks that follow in a lane"] for seed in (1, 2))
+
+
 @pytest.mark.parametrize("bug", BROKEN, ids=lambda bug: bug.__name__)
 @pytest.mark.ci
 def test_the_simulator_finds_each_planted_bug(bug):

@@ -327,7 +327,8 @@ class Worker:
 
     def _report(self, function: Function, ending: Ending) -> None:
         self._kernel.note(self._process.id, "returns", (function.execution.call.id, ending))
-        self._kernel.seen["items lost"] += function.execution.lost.is_set()
+        # Merely reading `lost` would end the calm of the attempt, and so its lane.
+        self._kernel.seen["items lost"] += not function.execution.is_calm and function.execution.lost.is_set()
         self.functions.remove(function)
         del self._process.working[function.execution]
         self._ended(function.execution, ending)
