@@ -1,4 +1,4 @@
-"""Attributes that most objects never need, and that are too slow to create for each."""
+"""Attributes that are created only for the few objects that need them."""
 
 from __future__ import annotations
 

@@ -70,7 +70,7 @@ class HandOver:
 class _Ended(NamedTuple):
     """A job's function has ended, or the last one of a lane."""
 
-    work: Execution | Lane
+    work: Execution | Lane[Attempt]
     ending: Ending
 
 
@@ -182,7 +182,7 @@ class RunnerActor(Actor[RunnerMessage]):
             return LATER
         return None
 
-    def _process_end(self, work: Execution | Lane, ending: Ending) -> None:
+    def _process_end(self, work: Execution | Lane[Attempt], ending: Ending) -> None:
         if isinstance(work, Lane):
             assert self._tasks is not None
             self._tasks.ended(work, ending)
@@ -247,7 +247,7 @@ class RunnerActor(Actor[RunnerMessage]):
         invocation = self._invocation(self._definitions[execution.call.kind, execution.call.name], execution, lane)
         self._starting.append((execution, invocation, partial(self._ended, lane or execution)))
 
-    def _invocation(self, definition: Definition, execution: Execution, lane: Lane | None) -> Invocation:
+    def _invocation(self, definition: Definition, execution: Execution, lane: Lane[Attempt] | None) -> Invocation:
         """Prepare a call, in any thread."""
         invocation = Invocation(definition, execution.call, execution, self._confirm, execution.judge, execution.source.log)
         run = invocation.run
@@ -289,11 +289,11 @@ class RunnerActor(Actor[RunnerMessage]):
 
     # -- in the place of a function ---------------------------------------------------------------------------------------------
 
-    def _following(self, definition: Definition, lane: Lane, ending: Ending) -> tuple[Attempt, Invocation] | None:
+    def _following(self, definition: Definition, lane: Lane[Attempt], ending: Ending) -> tuple[Attempt, Invocation] | None:
         attempt = None if self.ref.started_before_fork else lane.advance(ending)  # A forked child runs none of its parent's tasks.
         return None if attempt is None else (attempt, self._invocation(definition, attempt, lane))
 
-    def _ended(self, work: Execution | Lane, ending: Ending) -> None:
+    def _ended(self, work: Execution | Lane[Attempt], ending: Ending) -> None:
         self.ref.send(_Ended(work, ending))
 
     def _waits(self, attempt: Attempt, name: str) -> None:

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from coterie.actors.runtime import LightFuture, presence
 from coterie.sdk.calls.core import STOPPED, Call, Ending, Execution, Source, TaskOptions
 from coterie.sdk.holder import disturbance
 from coterie.state.ownership import Owned
 from coterie.state.tasks.commands import Outcome, Progress, TaskRecord
-
-if TYPE_CHECKING:
-    from coterie.taskqueue.tasks.lanes import Lane
+from coterie.taskqueue.tasks.lanes import Lane
 
 FROZE: Final = 0.5  # If this process notices a timeout more than this many seconds late, it concludes that it was frozen.
 # Without the pause, the task would keep returning to a process that still takes tasks.
@@ -24,7 +22,7 @@ class Attempt(Execution):
     """One attempt of a task in this process. `LocalPhase` says where it is."""
 
     forced: LightFuture = disturbance(LightFuture)  # This future resolves when the attempt is cancelled with `force`.
-    lane: Lane | None = None  # The attempt is the first one of this lane. Only `RunnerPorts.start` may read it.
+    lane: Lane[Attempt] | None = None  # The attempt is the first one of this lane. Only `RunnerPorts.start` may read it.
 
     def __init__(self, source: Source, task: TaskRecord, options: TaskOptions) -> None:
         run = task.run

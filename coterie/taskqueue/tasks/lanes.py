@@ -12,9 +12,8 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from coterie.sdk.calls.core import Ending
+from coterie.sdk.calls.core import Ending, Execution
 from coterie.state.tasks.commands import Outcome
-from coterie.taskqueue.tasks.attempts import Attempt
 
 LANE_TIME: Final = 0.005  # A lane closes after this many seconds, so a function that turns slow delays its followers no longer.
 QUICK: Final = 0.0002  # A function that takes more than this many seconds gains from further slots.
@@ -22,25 +21,26 @@ WAKE_UP: Final = 0.001  # A thread or an event loop may need this many seconds t
 SHORTEST_PAUSE, LONGEST_PAUSE = 0.01, 1.0  # After slow lanes, the attempts of their name start one by one for this many seconds.
 
 
-class Lane:
+class Lane[A: Execution]:
     """An attempt, and those that follow it while each one succeeds undisturbed.
 
     Once it is closed, only the runner uses it.
     """
 
-    def __init__(self, first: Attempt, followers: Iterable[Attempt], now: Callable[[], float]) -> None:
+    def __init__(self, first: A, followers: Iterable[A], since: float, now: Callable[[], float]) -> None:
         self._now = now
         self._lock = threading.Lock()
         self.first = first
-        self.done: list[tuple[Attempt, Ending]] = []
-        self.current: Attempt | None = first  # This attempt has begun, and is not in `done`.
+        self.done: list[tuple[A, Ending]] = []
+        self.current: A | None = first  # This attempt has begun, and is not in `done`.
         self.waiting = deque(followers)
         self.size = 1 + len(self.waiting)
-        self.moved_at = first.since  # The latest attempt of `done` ended at this time.
-        self.until = first.since + LANE_TIME
+        self.since = since
+        self.moved_at = self.since  # The latest attempt of `done` ended at this time.
+        self.until = self.since + LANE_TIME
         self._is_open = self.size > 1
 
-    def advance(self, ending: Ending) -> Attempt | None:
+    def advance(self, ending: Ending) -> A | None:
         """Note the ending of `current`, in any thread. Returns the attempt to perform next.
 
         After None, give the same ending to `TaskRuns.ended`.
@@ -64,7 +64,7 @@ class Lane:
     @property
     def was_quick(self) -> bool:
         """Whether the closed lane was at least as good as separate slots."""
-        seconds = self.moved_at - self.first.since if self.current is None else LANE_TIME
+        seconds = self.moved_at - self.since if self.current is None else LANE_TIME
         return seconds <= WAKE_UP + QUICK * len(self.done)
 
 

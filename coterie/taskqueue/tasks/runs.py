@@ -44,7 +44,7 @@ class TaskRuns:
         self._reports = Reports(runner, self.slots.intake, self._wake)
         self._queued: dict[Attempt, None] = {}  # The oldest attempt comes first.
         self._running: dict[Attempt, None] = {}
-        self._lanes: dict[str, Lane] = {}  # These are the open lanes with followers. Each name has at most one.
+        self._lanes: dict[str, Lane[Attempt]] = {}  # These are the open lanes with followers. Each name has at most one.
         self._expired: deque[str] = deque(maxlen=1024)  # These are the ids of the tasks that were handed back as expired.
         self._newest = 0  # This is the highest token in the messages so far.
         self._freed = False  # This is true if a slot may have become free.
@@ -193,7 +193,7 @@ class TaskRuns:
             self.runner.finish(attempt, Ending(Outcome.EXPIRED))
             return
         attempt.since = self._now()
-        lane = Lane(attempt, self._take_followers(attempt), self._now)
+        lane = Lane(attempt, self._take_followers(attempt), attempt.since, self._now)
         if lane.waiting:
             self._lanes[attempt.task.name] = lane
         self._occupy(attempt)
@@ -217,7 +217,7 @@ class TaskRuns:
         if (lane := self._lanes.get(attempt.task.name)) is not None and lane.current is attempt:
             self._close(lane)
 
-    def _close(self, lane: Lane) -> None:
+    def _close(self, lane: Lane[Attempt]) -> None:
         """Report what has ended in a lane, and give its slot to the attempt that runs."""
         lane.close()
         registration = self.slots.registrations[lane.first.task.name]
@@ -306,7 +306,7 @@ class TaskRuns:
 
     # -- 5. It ends: ENDED ------------------------------------------------------------------------------------------------------
 
-    def ended(self, lane: Lane, ending: Ending) -> None:
+    def ended(self, lane: Lane[Attempt], ending: Ending) -> None:
         """Process the end of a lane's last function. See `Lane.advance`."""
         if self._lanes.get(lane.first.task.name) is lane:
             self._close(lane)

@@ -116,7 +116,7 @@ class Worker:
         self.has_left = False
         self._longest_tiny = self._kernel.random.choice((0.0002, 0.002))  # The shorter functions stay in lanes.
         self.history: list[Function] = []
-        self._lanes: dict[Execution, Lane] = {}  # This holds the lane of each attempt whose function runs.
+        self._lanes: dict[Execution, Lane[Any]] = {}  # This holds the lane of each attempt whose function runs.
         self._awaited: set[tuple[str, str]] = set()  # the names of a function and of a task for which it has waited
 
     @property
