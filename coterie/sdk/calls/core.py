@@ -10,16 +10,13 @@ import enum
 import math
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Final, Literal, NamedTuple, Protocol
+from typing import Final, Literal, NamedTuple, Protocol
 
 from coterie.actors.runtime import LightFuture
 from coterie.sdk.holder import Flag, Holder, HolderPorts, Item, disturbance
 from coterie.state.ownership import Owned
 from coterie.state.tasks.commands import CHILDREN, THREADS, Outcome, TaskRecord
 from coterie.transport.logs import Log
-
-if TYPE_CHECKING:
-    from coterie.sdk.calls.run import Run
 
 
 class TaskOptions(NamedTuple):
@@ -108,6 +105,14 @@ _WORKING: Final = (LocalPhase.RUNNING, LocalPhase.OVERDUE, LocalPhase.ABANDONED)
 _REPORTED: Final = (LocalPhase.ABANDONED, LocalPhase.ENDED)
 
 
+class _Run(Protocol):
+    """The part of a `Run` that shows requests to stop."""
+
+    stopping: Flag
+
+    def _cancel(self) -> None: ...
+
+
 class Execution(Item):
     """One run of a job, or one attempt of a task, in this process."""
 
@@ -125,7 +130,7 @@ class Execution(Item):
         self.phase = LocalPhase.GRANTED
         self.grace = grace  # The function has this many seconds to finish when its process stops.
         self.grace_until = math.inf
-        self._run: Run | None = None
+        self._run: _Run | None = None
         self._verdicts: dict[str, Ending | None] = {}  # The verdicts are in a dict, because `setdefault` is atomic across threads.
 
     @property
@@ -140,7 +145,7 @@ class Execution(Item):
         """Return whether to call the function. An event loop asks just before."""
         return True
 
-    def show_in(self, run: Run) -> None:
+    def show_in(self, run: _Run) -> None:
         """Pass requests to stop on to the `Run` of the function, before it is called."""
         self._run = run  # The run is set first, so that a request from another thread at this moment is not lost.
         if not self.is_calm and self.stopping.done:

@@ -1,4 +1,4 @@
-"""Lets quick attempts of one name run one after the other, in one slot. Pure code.
+"""Lets quick attempts of one name follow each other in one slot. Pure code.
 
 The runner starts the first attempt of a lane. Whoever has performed an attempt takes the next one, without a word to the runner.
 So the runner must close a lane before it does anything to its attempts. The one that runs then continues like any other.
@@ -41,7 +41,7 @@ class Lane[A: Execution]:
         self._is_open = self.size > 1
 
     def advance(self, ending: Ending) -> A | None:
-        """Note the ending of `current`, in any thread. Returns the attempt to perform next.
+        """Note the ending of `current`, in any thread. Returns the next attempt.
 
         After None, give the same ending to `TaskRuns.ended`.
         """
@@ -69,7 +69,7 @@ class Lane[A: Execution]:
 
 
 class LanePause:
-    """Keeps the attempts of a name apart after slow lanes, each time for twice as long."""
+    """Keeps the attempts of a name apart after slow lanes, each time twice as long."""
 
     def __init__(self) -> None:
         self.until = -math.inf
