@@ -240,14 +240,15 @@ class _Read:
     def __init__(self, environment: LmdbEnvironment) -> None:
         self.lock = threading.Lock()
         self.rows: CopiedRows | None = None  # The first use of this read sets `rows`.
-        self._context = ExitStack()
+        self._context = environment.read(self.end)  # Each pass of commands begins a read, and an `ExitStack` would double its cost.
         with self.lock:
-            self.transaction: Transaction | None = self._context.enter_context(environment.read(self.end))
+            self.transaction: Transaction | None = self._context.__enter__()
 
     def end(self) -> None:
         with self.lock:
-            self.transaction = None
-            self._context.close()
+            if self.transaction is not None:
+                self.transaction = None
+                self._context.__exit__(None, None, None)
 
 
 class LmdbStorage:

@@ -116,6 +116,9 @@ class Outputs:
             self._table.journals.take_notes(party, effects.notes)
         if actor.history or effects.runs or histories[actor.name].drafts:
             histories.end_messages(party, effects, handled, letters)
+        # Such a commit ends no message. Before format 15, it also swept journals, which the leader does anyway.
+        if party.key and not (handled or effects.outputs) and self._clock.format >= FORMAT_15:
+            return
         if actor.keep is not None or effects.replies or effects.outputs:
             self._limit_ids(party, effects, handled, letters)
         last_letter = self._table.open_letters.last_id
