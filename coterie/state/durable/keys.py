@@ -336,10 +336,7 @@ class Keys:
         if commit.ending or not has_mail:
             self._end(worker, head, commit, is_away=waiting is not None)
         else:
-            if commit.error and self._retries_wait(head, commit):
-                rows.set_error(head, commit.error)
-            if pack(head) != before:  # A commit that has only steps leaves the head as it is.
-                rows.save(head)
+            self._continue(head, commit, before)
         caller = Party(self.record.name, commit.key)
         # The effects are sent only after the head is saved, because a key may send a message to itself.
         self._post.outputs.send_effects(caller, commit, handled, command.letters, worker.keeps_outcomes)
@@ -359,6 +356,13 @@ class Keys:
             self.grants.lingering.pop(commit.key, None)
         elif is_lingering or commit.key in self.grants.lingering:
             self.grants.lingering[commit.key] = is_lingering
+
+    def _continue(self, head: Head, commit: KeyCommit, before: bytes) -> None:
+        """Save a key that keeps its grant, unless its encoded head is as before."""
+        if commit.error and self._retries_wait(head, commit):
+            self.rows.set_error(head, commit.error)
+        if pack(head) != before:  # A commit that has only steps changes nothing here.
+            self.rows.save(head)
 
     def _retries_wait(self, head: Head, commit: KeyCommit) -> bool:
         """Return whether a commit counts a failure of a strict call that keeps running."""
