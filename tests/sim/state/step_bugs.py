@@ -28,13 +28,13 @@ from tests.sim.state.bugs import Patch
 
 def step_ignores_its_result() -> Patch:
     """A repeat runs a step whose result is stored."""
-    original = journals._recorded
+    original = journals.as_read
 
     def recorded(*args: Any) -> Any:
         entry = original(*args)
         return entry if entry.callee else entry._replace(size=0, order=0)
 
-    return journals, "_recorded", recorded
+    return journals, "as_read", recorded
 
 
 def stop_cuts_a_step_off() -> Patch:
