@@ -1,4 +1,4 @@
-"""Keeps the latest steps and events of a journal in memory, instead of in rows. Pure code.
+"""Keeps the latest steps of a journal in memory, instead of in rows. Pure code.
 
 Most journals are freed before anybody reads them, so their rows are never written. Any other use of a key's journals, and each
 commit or snapshot of the state, writes the rows first (`Table.deferred`). So no rule, read or stored format can tell the difference.
