@@ -103,6 +103,11 @@ class CallBranches:
         return bool(self.waiting) or (self._added > 0 and not all(task.done() for task in self._tasks))
 
     @property
+    def is_alone(self) -> bool:
+        """Whether the call has had no further task, and only its own task is in a wait."""
+        return not self._added and len(self.waiting) == 1 and self._main in self.waiting
+
+    @property
     def is_on_own_loop(self) -> bool:
         """False in a thread of the call that runs an event loop of its own."""
         return asyncio._get_running_loop() is self._loop

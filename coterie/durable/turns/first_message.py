@@ -366,7 +366,8 @@ class FirstMessage(Batching):
     @property
     def has_begun_work(self) -> bool:
         """Whether any attempt at the current message has begun an ask or a step."""
-        return self.current is not None and self._has_journal(self.current)
+        message = self.current
+        return message is not None and ((message.topic, message.seq) in self._begun or self._has_journal(message))
 
     def note_begun(self) -> None:
         """Note that the current message may have a journal from now on."""

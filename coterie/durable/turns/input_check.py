@@ -69,6 +69,8 @@ class InputCheck:
         """
         digests = {name: blake2b(self._salt + each, digest_size=DIGEST_BYTES).digest() for name, each in fingerprints.items()}
         cursor = self._cursor
+        if not cursor.path.events:  # No earlier attempt has begun a step.
+            return pack(digests)
         if not cursor.knows(wait) and (self._lost or cursor.owes_waits):
             self._gain(_Step(wait, name), _rare_values(digests, fingerprints))
         if cursor.is_new(wait):  # That includes a waived step, for which an operator has accepted any inputs.
