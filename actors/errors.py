@@ -228,7 +228,7 @@ class CallCancelled(HandlerFailed):
 
 
 class TooManyWaits(HandlerFailed):
-    """A strict message has begun 20,000 steps, asks, sleeps and waits for signals.
+    """A message has begun 20,000 steps, asks, sleeps and waits for signals.
 
     The wait that raises it has not begun. Each later attempt gets this error at the same place. The message may then begin 100 further
     waits, to undo its work. Continue a long loop in a new message.
@@ -244,7 +244,7 @@ class IdConflict(HandlerFailed):
 
 
 class PathChanged(CoterieError):
-    """An attempt at a strict message has not asked for what earlier attempts began.
+    """An attempt at a message has not asked for what earlier attempts began.
 
     The attempt has begun nothing new, and has no effect. The message keeps its place. The method itself never gets this error.
     """

@@ -174,7 +174,7 @@ class ActorOperator(_Operator):
         return self._run(actor_calls.signal(name, _signal_value(value), _key(key), as_id(message_id), message, as_id(id)))
 
     def paths(self, *, key: Key | None = None, limit: int = 20) -> Document:
-        """Return the strict messages that fail with `PathChanged`, in groups.
+        """Return the messages that fail with `PathChanged`, in groups.
 
         The answer has their `total`, and the `limit` largest groups in `paths`. A group has an `id`, a `count`, some `keys`,
         the path of the `earlier` attempts, and the waits that came `instead`.
@@ -362,7 +362,7 @@ class AsyncActorOperator(_Operator):
         return await self._run(actor_calls.signal(name, _signal_value(value), _key(key), as_id(message_id), message, as_id(id)))
 
     async def paths(self, *, key: Key | None = None, limit: int = 20) -> Document:
-        """Return the strict messages that fail with `PathChanged`, in groups."""
+        """Return the messages that fail with `PathChanged`, in groups."""
         return await self._run(actor_calls.paths(_key(key), limit))
 
     async def accept(self, path: str, *, key: Key | None = None) -> Document:

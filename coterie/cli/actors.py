@@ -641,7 +641,7 @@ def send_signal(
 @target_options("15s")
 @OUTPUT
 def list_paths(target: Target, name: str, key: str | None, limit: int, output: str | None) -> None:
-    """Show both paths of the strict messages that fail with PathChanged.
+    """Show both paths of the messages that fail with PathChanged.
 
     Messages that have left their path in the same way form a group. Its id is for `accept`.
     """

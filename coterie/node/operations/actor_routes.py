@@ -539,7 +539,7 @@ def _pause(is_paused: bool, node: Node, document: Document) -> Procedure[Documen
     return {"paused": is_paused, "changed": changed}
 
 
-# -- the paths of strict messages ---------------------------------------------------------------------------------------------------
+# -- the paths of messages ----------------------------------------------------------------------------------------------------------
 
 
 def _journal_row(fields: Document) -> str:

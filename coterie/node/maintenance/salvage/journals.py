@@ -181,7 +181,7 @@ class OldJournals:
         paths.store_note(rows.entries, row, PathNote(journal.topic, journal.seq, lost), journal.count, time.time())
         self._unexplained[name] -= 1
         self._losses[name, row + paths.FIRST_ID] = (
-            "a strict message has lost the order of some outcomes, and perhaps its patches, so it may stop with PathChanged; "
+            "a message has lost the order of some outcomes, and perhaps its patches, so it may stop with PathChanged; "
             "check its effects before you accept its path"
         )
 
@@ -246,7 +246,7 @@ class OldJournals:
             yield Loss("outcomes", name, "", f"asks or steps are lost with their names, so a message may repeat their effects: {count}")
         for name, count in (+self._unexplained).items():
             if self._actors.format >= FORMAT_14 and name in self._actors and self._actors[name].finish:
-                text = "entries of journals are lost, so a strict message may take another path unnoticed; finish begun messages with unchanged code"
+                text = "entries of journals are lost, so a message may take another path unnoticed; finish begun messages with unchanged code"
                 yield Loss("outcomes", name, "", f"{text}: {count}")
 
     def _lacks_message(self, name: str, row: bytes, journal: Journal) -> bool:
