@@ -42,21 +42,25 @@ class Payers(Hosts):
     """Three hosts, each with a worker that pays.
 
     Attributes:
-        kills: When each killed worker got its signal, by its label.
+        kills: The host and the time of each kill of a worker or a node.
     """
 
     program = "tests.chaos.payout.program"
 
     def __init__(self, directory: Path, network: Network) -> None:
         super().__init__(directory, network)
-        self.kills: dict[str, float] = {}
+        self.kills: list[tuple[str, float]] = []
         (directory / bank.CALLED).mkdir()
 
     def end(self, number: signal.Signals, names: Iterable[str]) -> list[int]:
         names = list(names)
         if number == signal.SIGKILL:
-            self.kills |= {self.label(name): time.monotonic() for name in names}
+            self.kills += [(name, time.monotonic()) for name in names]
         return super().end(number, names)
+
+    def kill_node(self, machine: str) -> None:
+        self.kills.append((machine, time.monotonic()))
+        super().kill_node(machine)
 
     def ask(self, *arguments: str) -> Any:
         """Run the program as a client, and return its answer."""

@@ -10,10 +10,12 @@ import logging
 import signal
 import sys
 import threading
+import time
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
-from coterie import AsyncClusterActor, Cluster, ClusterActor
+from coterie import AsyncClusterActor, Cluster, ClusterActor, current_run
+from coterie.actors.runtime import clock
 from tests.chaos.payout import bank
 from tests.support.waiting import eventually
 
@@ -23,7 +25,9 @@ cluster = Cluster.from_env()
 
 
 def transfer(owner: int, key: str) -> str:
-    return bank.transfer(Path(sys.argv[3]), sys.argv[2], owner, key)
+    attempt: Any = current_run()._item  # Its timeout has begun before this function, on a busy machine by seconds.
+    deadline = attempt.limit - clock.now() + time.monotonic()
+    return bank.transfer(Path(sys.argv[3]), sys.argv[2].partition(".")[0], deadline, owner, key)
 
 
 # Only the workers run the task and the actors.
