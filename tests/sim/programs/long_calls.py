@@ -56,7 +56,7 @@ def timed_programs() -> list[Program]:
     """Return only coroutines, since this world has no threads to abandon."""
     timed = [
         f'step("a", "{service}", attempt_timeout={ATTEMPT_TIMEOUT}{limit})'
-        for service in ("works", "breaks", "hangs", "is down")
+        for service in ("works", "breaks", "hangs", "stays down")
         for limit in (*_LIMITS, ", attempts=1")
     ]
     joins = ("await {}", 'await gather({}, step("b", "refuses later"))', 'await group({}, step("b", "refuses later"))')
