@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from coterie.actors.errors import InvalidRequest, PayloadTooLarge
+from coterie.actors.host_process.imports import IMPORTING
 from coterie.durable.call.call import Keeper
 from coterie.durable.encoding.replies import results_of
 from coterie.state import checks, codec
