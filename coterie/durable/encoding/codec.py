@@ -207,7 +207,7 @@ class Classes:
         return released
 
     def encode_result(self, value: object) -> Encoded:
-        """Like `encode_reply`, but in only one form, since a step's reader knows its types."""
+        """Like `encode_reply`, but in one form, since a step's reader has its types."""
         reply = self.encode_reply(value)
         exact = (reply.headers or {}).get(EXACT_HEADER)
         return _only_exact(exact.encode()) if exact else reply

@@ -44,6 +44,11 @@ class LocalTurn(Turn):
     def may_leave(self) -> bool:
         return False
 
+    @property
+    def replayed(self) -> int:
+        """The number of waits that the earlier attempts at its message have begun."""
+        return 0 if self._cursor is None else self._cursor.count
+
     def leave(self, waiting: Got, seconds: float) -> None:
         self.note_waiting(waiting)
         self.absence = Absence(waiting, seconds)

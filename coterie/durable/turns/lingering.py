@@ -13,7 +13,7 @@ MAX_LINGERING_BYTES: Final = 32 << 20  # Their waits and results may take this m
 
 
 class Lingering[Turn]:
-    """The turns that have a place. A turn keeps it while its call works between waits."""
+    """The turns that have a place. They keep it while their calls work."""
 
     def __init__(self) -> None:
         self._sizes: dict[Turn, int] = {}

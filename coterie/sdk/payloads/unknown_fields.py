@@ -80,7 +80,7 @@ def dropped_fields(shape: Shape, data: bytes, value: object) -> Collection[Dropp
 
 
 def _where_different(data: bytes, again: bytes) -> object:
-    """Decode JSON, but leave the items raw that `again` has too, so no search enters them."""
+    """Decode JSON, but leave the parts raw that `again` has, so none is searched."""
     data = data.lstrip()
     start = data[:1]
     if start == b"[" and again[:1] == start:

@@ -7,6 +7,7 @@ from datetime import timedelta
 import pytest
 
 from coterie import AsyncClusterActor, CallCancelled, ClusterActor, DeadlineExceeded, PathChanged
+from coterie.durable.turns.idling import MANY_WAITS
 from coterie.testing import LocalActor, LocalActors
 
 ROUNDS = 60
@@ -149,3 +150,26 @@ def test_the_answers_of_a_fan_out_replay_it_only_a_few_times(timeout, last):
         actors.advance("3d")
         assert reply.get() == [*range(1, 40), last]
     assert SEEN["asks"] <= 4 * 40
+
+
+class Inbox(AsyncClusterActor[int]):
+    async def take(self) -> None:
+        SEEN["runs"] += 1
+        try:
+            while value := await self.node.wait_for("value", int, timeout="1d"):
+                self.state += value
+        except CallCancelled:
+            self.state = -self.state
+
+
+@pytest.mark.parametrize("key", ["7", None])
+@pytest.mark.parametrize(("ending", "state"), [("timeout", 35), ("cancel", -35), ("stop", 0)])
+def test_a_coroutine_lingers_between_the_signals_of_a_test(key, ending, state):
+    with LocalActor(Inbox, key=key) as inbox:
+        inbox.tell(Inbox.take)
+        for number in range(35):
+            assert inbox.signal("value", 1, id=str(number)) == "stored"
+            assert number != 30 or inbox.state == 0
+        assert SEEN["runs"] == MANY_WAITS + 2
+        {"timeout": lambda: inbox.advance("1d"), "cancel": inbox.cancel, "stop": inbox.stop}[ending]()
+        assert inbox.state == state
