@@ -55,4 +55,4 @@ def test_a_result_that_skips_its_decoding_is_what_a_replay_gets(hint):
     kept = [value for value in values if type(value) in results.unchanged]
     assert kept
     for value in kept:
-        assert repr(results.decode_reply(*results.encode_reply(value))) == repr(value)
+        assert repr(results.decode_reply(*results.encode_result(value))) == repr(value)
