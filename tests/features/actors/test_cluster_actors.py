@@ -349,7 +349,7 @@ class Exporter(ClusterActor[int]):
         self.ref = ref
 
     def export(self, size: int) -> None:
-        self.state = size
+        self.state += size
         self.ref.tell(Publish("exports", bytes(size), message_id=f"export {size}"))
 
 
@@ -365,6 +365,8 @@ def test_a_call_fails_with_a_publish_that_can_never_succeed(cluster, host, cls):
     with pytest.raises(HandlerFailed, match="PayloadTooLarge"):
         exporter.ask(cls.export, 20 << 20)
     assert exporter.state() == 5
+    exporter.ask(cls.export, 1)
+    assert exporter.state() == 6
 
 
 def test_bad_requests_name_their_cause(cluster):
