@@ -51,6 +51,7 @@ class Leading:
         self._expiring: LightFuture | None = None
         self._tasks_clock = 0  # This was the time of the latest `AdvanceTasks` when `applied` last looked.
         self._advancing: LightFuture | None = None
+        self._advanced_to = 0  # The latest `AdvanceTasks` that this node has proposed has this time.
         self._untimed_since: float | None = None  # since when periods of tasks have waited for this leader's time
         self._leads_since = 0.0  # The wall clock showed this time when the node last began to lead.
         self._owners = 0, 0  # the term and the version of the ownership, as of the latest commands
@@ -145,12 +146,21 @@ class Leading:
             left = 0
         if now + left > now:
             return now + min(left, CLOCK_CHECK) if left < math.inf else math.inf
-        if self._advancing is None or self._advancing.done:
+        if self._advancing is None or self._advancing.done or self._next_permit() <= wall * 1000:
             self._leads_since = min(self._leads_since, wall)  # The clock may have been set back.
             since = int(self._leads_since * 1000) if self._state.format >= FORMAT_15 else 0
-            self._advancing = self._propose(AdvanceTasks(math.ceil(wall * 1000), since), None)
+            self._advanced_to = math.ceil(wall * 1000)
+            self._advancing = self._propose(AdvanceTasks(self._advanced_to, since), None)
             self._untimed_since = None if within == math.inf else now
-        return now + RETRY
+        return now + min(RETRY, max(RATE_DELAY, self._next_permit() / 1000 - wall))
+
+    def _next_permit(self) -> float:
+        """Return when a permit is due that the latest `AdvanceTasks` can't give.
+
+        That permit doesn't wait for the commit of that command, or other due tasks would lower its rate.
+        """
+        times = (each.rate.advance_at(each.counts["waiting"]) for each in self._state.tasks.queues.values() if each.rate is not None)
+        return min((each for each in times if each > self._advanced_to), default=math.inf)
 
     def _expire(self, keys: list[Expire]) -> None:
         if len(keys) > 1:

@@ -66,11 +66,12 @@ class Driven:
         self.held, self.proposed, self.renewals, self.dead, self.bulk = [], [], [], set(), []
         self._later, self._lock, self.now = [], threading.RLock(), clock or (lambda: self.time)
         self.may_block = True
+        self.wall = time.time
         self.entries = []
         ports = Ports(
             log=Log("coterie.test"),
             now=self.now,
-            wall=time.time,
+            wall=lambda: self.wall(),  # noqa: PLW0108 - A test may replace it.
             when_done=lambda future, then: future.on_done(lambda: self._later.append(lambda: then(future))),
             in_background=lambda work: self.bulk.append(work) or resolved(work()),
             propose=self._propose,

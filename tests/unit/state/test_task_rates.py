@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import math
 import random
+from collections import deque
+from functools import partial
 from itertools import pairwise
 
 import pytest
@@ -14,7 +16,7 @@ from coterie.state.codec import encode
 from coterie.state.durable.commands import BEGIN_FORMAT
 from coterie.state.limits import SetLimits
 from coterie.state.messages import request
-from coterie.state.tasks.commands import AdvanceTasks, ChangeTasks, Work
+from coterie.state.tasks.commands import AdvanceTasks, ChangeTasks, EndAttempt, Enqueue, Work
 from tests.support.cores.state_cores import Driven
 from tests.support.cores.task_state import HOUR, NOW, State
 
@@ -183,3 +185,67 @@ def test_a_node_registers_no_rate_before_format_15():
         reply.get(timeout=0)
     node.ask(request(Work("other", "n1", "p", 1, 10.0))).get(timeout=0)
     assert list(node.state.tasks.queues) == ["other"]
+
+
+class Distant:
+    """A leader whose commands, like those of its worker, take 5 to 30 ms to commit."""
+
+    def __init__(self, latency, seconds=0.001, limit=0):
+        self.node = Driven(leader="n1")
+        self.node.wall = lambda: NOW / 1000 + self.node.time
+        self.starts = {}
+        self.latency = latency
+        self._seconds = seconds
+        self._rng = random.Random(0)
+        self._log = deque()
+        self._ends = deque()
+        self.node.apply(Work("mail", "n1", "p", 50, 1000.0, limit=limit, interval=SECOND // 20))
+        self.node.commits = False
+        self.node.apply(*(Enqueue(f"mail-{each}", "mail", b"", time=self.now) for each in range(150)))
+
+    @property
+    def now(self):
+        return round(NOW + 1000 * self.node.time)
+
+    def _commit(self, apply, commands):
+        self._log.append((self.node.time + self._rng.uniform(*self.latency) / 1000, partial(apply, commands)))
+
+    def run(self, seconds):
+        node = self.node
+        for _ in range(round(1000 * seconds)):
+            node.run(0.001)
+            while node.held:
+                self._commit(node.core.apply, node.held.pop(0)[0])
+            while self._ends and self._ends[0][0] <= node.time:
+                self._commit(node.apply, self._ends.popleft()[1])
+            while self._log and self._log[0][0] <= node.time:
+                self._log.popleft()[1]()
+                node.settle()
+                for task in node.state.tasks.running.values():
+                    if task.id not in self.starts:
+                        self.starts[task.id] = self.now
+                        self._ends.append((node.time + self._seconds, EndAttempt(task.id, task.run.token, "succeeded", time=self.now)))
+
+    def most_in_a_second(self):
+        return max(sum(first <= each < first + 1000 for each in self.starts.values()) for first in self.starts.values())
+
+
+@pytest.mark.parametrize("latency", [(5, 30), (30, 30)])
+@pytest.mark.parametrize("others", [0, 200])
+def test_slow_commits_reach_the_rate_also_while_other_tasks_fall_due(latency, others):
+    leader = Distant(latency)
+    leader.node.apply(*(Enqueue(f"other-{each}", "other", b"", due=leader.now + 10 * each, time=leader.now) for each in range(others)))
+    leader.run(2)
+    assert len(leader.starts) >= 39
+    assert leader.most_in_a_second() <= 21
+
+
+def test_commits_that_stall_save_up_no_burst():
+    leader = Distant((5, 30))
+    leader.node.apply(*(Enqueue(f"other-{each}", "other", b"", due=leader.now + 10 * each, time=leader.now) for each in range(300)))
+    leader.run(0.3)
+    leader.latency = 1000, 1000
+    leader.run(0.1)
+    leader.latency = 5, 30
+    leader.run(2.1)
+    assert 20 <= leader.most_in_a_second() <= 22
