@@ -9,7 +9,7 @@ from coterie.actors.deliberate import is_deliberate
 from coterie.actors.errors import CallCancelled, InvalidRequest, describe
 from coterie.actors.runtime import LightFuture
 from coterie.durable.call.branches import LEAD_PASSES, CallBranches
-from coterie.durable.turns.asks import TasksAwaited
+from coterie.durable.turns.asks import TasksAwaited, is_task
 from coterie.durable.turns.wait_errors import CANCEL_LOSERS, describe_wait
 
 if TYPE_CHECKING:
@@ -40,7 +40,8 @@ async def finish(call: ActorCall, result: object) -> object:
             call.unawaited.check(has_raised=True)
         if call.branches is not None and not call.branches.has_tasks:  # Python would warn of the waits that the error has skipped.
             call.unawaited.close()
-        if call.has_stopped_task and is_deliberate(error):
+        has_open_task = call.branches is not None and any(map(is_task, list(call.branches.waiting.values())))
+        if (call.has_stopped_task or has_open_task) and is_deliberate(error):
             await _await_stopped_tasks(call)
         raise
     call.unawaited.note_result(result)

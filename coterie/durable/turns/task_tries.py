@@ -29,7 +29,7 @@ class TaskWaits(RetriedWaits):
 
     def __init__(self, turn: Waiter, around: Surroundings, message: Identity, cursor: Cursor, began: float, blocks: bool) -> None:
         super().__init__(turn, around, message, cursor, began, blocks)
-        self._stopped: dict[Tracked, None] = {}  # The method has stopped these steps, but their tasks may still run.
+        self._stopped: dict[Tracked, None] = {}  # The method has stopped or left these steps, but their tasks may still run.
         # The latest outcome of these steps says that their tasks have stopped. Asking again could make the call leave and return for ever.
         self._at_rest: set[Tracked] = set()
         self._held_end: LightFuture[None] | None = None  # The call ends once this future is resolved.
@@ -81,6 +81,8 @@ class TaskWaits(RetriedWaits):
         has_ended_earlier = self._cursor.has_end(wait.id) and entry is not None and entry.size > 0
         if is_task(wait.start) and wait.has_begun and not has_ended_earlier:
             self._stopped[wait] = None
+            if self._held_end is not None:
+                self._send_try(wait, stops=True)
 
     def _await_stopped(self) -> bool:
         """Return whether a stopped step may still run. If so, find out when it ends."""
@@ -95,11 +97,15 @@ class TaskWaits(RetriedWaits):
         self._release_end()
 
     def _hold_end(self, ended: LightFuture[None]) -> None:
-        """Resolve a future once no stopped step runs. A tell or a caller may be the undo."""
+        """Stop all tasks, and then resolve a future. A tell or a caller may be the undo."""
         self._held_end = ended
         if self._is_ending or not self._cursor.is_done:  # The attempt fails anyway.
             self._forget_stopped()
-        elif self._turn.is_closing and self._stopped:
+            return
+        self._awaits_tasks = True
+        for wait in [*self._in[TrackedPhase.WAITING], *self._in[TrackedPhase.HELD]]:  # An error has left these behind.
+            self._note_stopped(wait)
+        if self._turn.is_closing and self._stopped:
             self.has_withheld_step = True
         elif not self._await_stopped():
             self._release_end()
@@ -124,7 +130,7 @@ class TaskWaits(RetriedWaits):
             return
         if wait in self._stopped:
             del self._stopped[wait]
-            self._move(wait, TrackedPhase.ENDED)
+            self._move(wait, TrackedPhase.HELD if self._open.get(wait.id) is wait else TrackedPhase.ENDED)
             self._release_end()
         elif is_counted:
             self._move(wait, TrackedPhase.HELD)

@@ -103,6 +103,7 @@ class WaitTable:
         # a wait, or to choose among the outcomes so far. Each act of the method increments `_activity`.
         self._has_branches = cursor.has_branches
         self._has_method_ended = False
+        self._awaits_tasks = False  # Whether the method has ended, but its call must outlast the runs of its tasks.
         # Whether work has followed a timeout.
         self._has_timeout = any(mark_of(each) in TIMEOUTS and each.size for each in cursor.entries.values())
         self.branches: Branches | None = None
@@ -150,7 +151,7 @@ class WaitTable:
 
     @property
     def _is_ending(self) -> bool:
-        return self.failure is not None or self._has_method_ended or self.has_withheld_step
+        return self.failure is not None or self._has_method_ended or self._awaits_tasks or self.has_withheld_step
 
     def fail(self, error: BaseException | None) -> None:
         """Let the attempt fail with an error, however its method ends."""

@@ -519,3 +519,24 @@ def test_a_failed_try_calls_no_failure_hook():
         pay.using(id="plain").enqueue()
         eventually(lambda: "plain" in failed)
         assert failed == ["plain"]
+
+
+def test_an_uncaught_error_answers_only_after_the_run_of_another_branch(node):
+    world = World(node, is_async=True)
+    bank = Bank(world)
+
+    def decline():
+        eventually(lambda: "ada" in bank.runs)
+        raise Declined
+
+    async def story(call):
+        await asyncio.gather(call.node.step("pay", bank.pay, "ada"), call.node.step("check", decline))
+
+    world.start(story)
+    answer = world.submit()
+    bank.wait_until_stopping("ada")
+    assert (world.status.waiting, world.status.dead_letters) == (1, 0)
+    bank.may_end.set()
+    with pytest.raises(HandlerFailed):
+        answer.get(timeout=TIMEOUT)
+    assert bank.log == ["pay ada"]

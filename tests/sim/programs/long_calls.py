@@ -30,6 +30,13 @@ _BRANCHED_TASKS: Final = [
         f'await gather(task("a", "{service}"), task("b", "hangs", give_up_after=LIMIT))',
     )
 ]
+# Nothing catches their errors, so the sender of the message may undo the work.
+_UNCAUGHT: Final = [
+    'await gather(task("a", "hangs"), task("b", "works"), step("c", "refuses later"))',
+    'await group(task("a", "hangs"), task("b", "works"), step("c", "refuses later"))',
+    'await gather(task("a", "hangs"), task("b", "hangs", give_up_after=LIMIT))',
+    'a = asyncio.create_task(task("a", "hangs"))\nawait nap("b", 0.5)\na.cancel()\nraise Refused',
+]
 ATTEMPT_TIMEOUT: Final = 0.5  # The services "works" and "breaks" are quicker, and all others slower.
 
 
@@ -40,7 +47,8 @@ def _undoing(body: str, is_async: bool) -> Program:
 
 @cache
 def task_programs() -> list[Program]:
-    return [*(_undoing(each, False) for each in _LONE_TASKS), *(_undoing(each, True) for each in _LONE_TASKS + _BRANCHED_TASKS)]
+    caught = [*(_undoing(each, False) for each in _LONE_TASKS), *(_undoing(each, True) for each in _LONE_TASKS + _BRANCHED_TASKS)]
+    return [*caught, *(Program(each, True, signals=()) for each in _UNCAUGHT)]
 
 
 def task_runs(program: Program, stride: int = 1) -> Iterator[Run]:

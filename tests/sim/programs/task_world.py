@@ -11,10 +11,12 @@ from typing import Any, Final
 from coterie import CallCancelled, GaveUp
 from coterie.durable.encoding.task_steps import TaskStepCodec
 from coterie.sdk.calls.core import TaskOptions
+from coterie.state.durable.commands import KeyCommit
 from coterie.state.tasks.commands import EndAttempt, TaskRecord, Work
 from coterie.state.tasks.steps import without_step
 from coterie.taskqueue.tasks.task import Task
 from tests.sim.programs.grammar import Program, Service
+from tests.sim.programs.process import Process
 from tests.sim.programs.waiting_world import AsyncWaitingCalls, WaitingCalls, WaitingWorld
 from tests.sim.programs.world import Fault, Refused
 
@@ -78,6 +80,13 @@ class TaskWorld(WaitingWorld):
         if name == "undo" and self._tasks.open_bytes:
             self._violations.append("overtaken: the undo runs while a task waits or runs")
         return super().begin_run(name, service)
+
+    def commit(self, process: Process, commit: KeyCommit) -> None:
+        is_working = bool(self._working)
+        endings = len(self.endings)
+        super().commit(process, commit)
+        if is_working and len(self.endings) > endings:
+            self._violations.append("overtaken: the message ends while a task runs")
 
     @contextlib.contextmanager
     def noting_failure(self, name: str) -> Iterator[None]:
