@@ -50,7 +50,10 @@ class OvertakenWaits(TaskWaits):
         return [each for each in held if not ((each in self._unwanted and _needs_retry(each)) or self._awaits_cancel(each))]
 
     def _awaits_cancel(self, wait: Tracked) -> bool:
-        """Return whether a wait has dropped its value for a cancel that a step still holds. It must not time out meanwhile."""
+        """Return whether a wait has dropped its value for a cancel that a step holds.
+
+        It must not time out meanwhile.
+        """
         has_dropped = isinstance(wait.start, NodeWaitStart) and bool(wait.start.wanted.dropped)
         return has_dropped and self._cancelling is not None and self._around.unfit != "letter"
 
