@@ -246,7 +246,9 @@ class OldJournals:
             yield Loss("outcomes", name, "", f"asks or steps are lost with their names, so a message may repeat their effects: {count}")
         for name, count in (+self._unexplained).items():
             if self._actors.format >= FORMAT_14 and name in self._actors and self._actors[name].finish:
-                text = "entries of journals are lost, so a message may take another path unnoticed; finish begun messages with unchanged code"
+                text = (
+                    "entries of journals are lost, so a message may take another path unnoticed; finish begun messages with unchanged code"
+                )
                 yield Loss("outcomes", name, "", f"{text}: {count}")
 
     def _lacks_message(self, name: str, row: bytes, journal: Journal) -> bool:
