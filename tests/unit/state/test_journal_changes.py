@@ -126,3 +126,23 @@ def test_steps_in_memory_count_towards_the_next_commit_and_the_digest():
 
     assert after(bytes(100_000))[0] > 100_000
     assert after(b"1")[1] != after(b"2")[1]
+
+
+def test_steps_weigh_as_much_as_their_rows_once_they_have_them():
+    calls = StrictCalls(Replica())
+    calls.send(ADA)
+    calls.step(ADA, "charge", bytes(100_000))
+    assert calls.outcome(ADA, "charge") == bytes(100_000)
+    assert 100_000 < calls.carts.state.weight < 200_000
+    calls.reply(ADA)
+    assert calls.carts.state.weight < 100_000
+
+
+def test_an_id_gets_no_second_outcome_from_another_journal_in_memory():
+    calls = StrictCalls(Replica())
+    calls.send(TILL)
+    first, second = (Step(text_key("charge"), "orders", seq, "charge") for seq in (1, 2))
+    calls.commit(TILL, notes=Notes(steps=[first, second]))
+    calls.commit(TILL, notes=Notes(results=[(first, Output("reply", "", b"first")), (second, Output("reply", "", b"second"))]))
+    assert calls.outcome(TILL, "charge") == b"first"
+    assert len(calls.actors.asks.kept[TILL.actor]) == 1

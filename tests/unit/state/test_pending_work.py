@@ -5,6 +5,7 @@ import pytest
 from coterie.state.commands import Acquire, BreakLock
 from coterie.state.durable import pending
 from coterie.state.durable.commands import RegisterActor
+from coterie.state.durable.journal_values import Got, Notes
 from coterie.state.durable.messages import Ask, Output
 from coterie.state.durable.pending import REACTION, ActorWork
 from coterie.state.durable.repairs import PauseActor, SkipMessage
@@ -106,6 +107,24 @@ def test_a_call_with_two_waits_has_time_to_react_to_the_first_outcome(calls, rea
     assert work_of(calls, TILL) == BUSY
     calls.sleep(TILL, "next") if reaction == "waits again" else calls.pass_time(REACTION / 2)
     assert work_of(calls, TILL) == ONLY_WAITS
+
+
+def linger(calls, party):
+    calls.commit(party, notes=Notes(waiting=Got(*calls.place(party), [], False)))
+
+
+def test_a_call_that_lingers_has_work_until_it_has_reacted_to_an_outcome(calls):
+    calls.send(ADA)
+    calls.sleep(ADA, "long")
+    calls.sleep(ADA, "short", 5000)
+    linger(calls, ADA)
+    assert work_of(calls, ADA) == ONLY_WAITS
+    calls.carts.fire(5000)
+    calls.pass_time(2 * REACTION)
+    assert work_of(calls, ADA) == BUSY
+    calls.use(ADA, "short")
+    linger(calls, ADA)
+    assert work_of(calls, ADA) == ONLY_WAITS
 
 
 def test_the_outbox_and_the_latest_letter_are_counted(calls):
