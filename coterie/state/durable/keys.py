@@ -355,7 +355,7 @@ class Keys:
         if commit.handled:
             self.grants.lingering.pop(commit.key, None)
         elif is_lingering or commit.key in self.grants.lingering:
-            self.grants.lingering[commit.key] = is_lingering
+            self.grants.lingering[commit.key] = set() if is_lingering else None
 
     def _continue(self, head: Head, commit: KeyCommit, before: bytes) -> None:
         """Save a key that keeps its grant, unless its encoded head is as before."""
@@ -512,10 +512,14 @@ class Keys:
         self._release(head)
         return True
 
+    def take_outcome(self, key: str, entry_id: bytes) -> bool:
+        """Note that a call has a new outcome. Returns whether it had left its process."""
+        if (outcomes := self.grants.lingering.get(key)) is not None:
+            outcomes.add(entry_id)
+        return self.wake(key)
+
     def wake(self, key: str) -> bool:
         """Let a call that has left its process run again. Returns whether it had left."""
-        if key in self.grants.lingering:
-            self.grants.lingering[key] = False
         head = self.rows.find(key)
         return head is not None and head.is_away and self.retry(head)
 

@@ -14,8 +14,10 @@ from typing import Final, NamedTuple
 import msgspec
 
 from coterie.state.durable.asks import Party
+from coterie.state.durable.journal_entries import journal_key
 from coterie.state.durable.journal_values import mark_of
 from coterie.state.durable.messages import Identity
+from coterie.state.durable.paths import failure_id
 from coterie.state.durable.table import ActorTable
 from coterie.state.durable.timers import NEVER
 from coterie.state.durable.waiting_calls import WaitingCalls
@@ -92,8 +94,11 @@ def _rests(table: ActorTable, party: Party, wall: float) -> bool:
         return False
     if (first := table.first_mail(party)) is not None and table.journals.is_cancel_pending(party, Identity.of(first)):
         return False
-    if party.key and (has_reacted := table.keyed[party.actor].grants.lingering.get(party.key)) is not None:
-        return has_reacted
+    if party.key and first is not None and party.key in (lingering := table.keyed[party.actor].grants.lingering):
+        # A call never reacts to the late outcome of a wait that it has stopped.
+        row = journal_key(party.key, *Identity.of(first)[:2])
+        outcomes = lingering[party.key]
+        return outcomes is not None and all(table.journals[party.actor].entries.get(row + failure_id(each)) for each in outcomes)
     if (wait := next(table.waits.of(party), None)) is None:
         return True
     # One of several waits may have just ended. The call has then reacted once it has begun a further wait, or has had time for that.

@@ -5,11 +5,13 @@ import pytest
 from coterie.state.commands import Acquire, BreakLock
 from coterie.state.durable import pending
 from coterie.state.durable.commands import RegisterActor
-from coterie.state.durable.journal_values import Got, Notes
+from coterie.state.durable.journal_values import Got, Mark, MarkKind, Notes
 from coterie.state.durable.messages import Ask, Output
+from coterie.state.durable.paths import failure_id
 from coterie.state.durable.pending import REACTION, ActorWork
 from coterie.state.durable.repairs import PauseActor, SkipMessage
 from coterie.state.durable.timers import NEVER
+from coterie.state.tables import text_key
 from tests.support.cores.journals import ADA, BOB, TILL, mail_for
 from tests.support.cores.keys import START, timer
 from tests.support.cores.reads import ReadCalls
@@ -124,6 +126,19 @@ def test_a_call_that_lingers_has_work_until_it_has_reacted_to_an_outcome(calls):
     assert work_of(calls, ADA) == BUSY
     calls.use(ADA, "short")
     linger(calls, ADA)
+    assert work_of(calls, ADA) == ONLY_WAITS
+
+
+def test_a_call_that_lingers_need_not_react_to_the_answer_that_it_has_given_up(calls):
+    calls.send(ADA)
+    calls.ask(ADA, TILL)
+    ask_id = text_key(*TILL)
+    mark = Mark(failure_id(ask_id), *calls.place(ADA), MarkKind.GAVE_UP, ask_id, outcome=Output("error", "", b""))
+    calls.commit(ADA, notes=Notes(marks=[mark]), withdrawn=(ask_id,))
+    calls.sleep(ADA, "nap")
+    linger(calls, ADA)
+    calls.reply(TILL)
+    assert calls.outcome(ADA, *TILL) == b"answer"
     assert work_of(calls, ADA) == ONLY_WAITS
 
 
