@@ -240,9 +240,10 @@ class _Read:
     def __init__(self, environment: LmdbEnvironment) -> None:
         self.lock = threading.Lock()
         self.rows: CopiedRows | None = None  # The first use of this read sets `rows`.
+        self.transaction: Transaction | None = None  # A writer may call `end` although the read has failed to begin.
         self._context = environment.read(self.end)  # Each pass of commands begins a read, and an `ExitStack` would double its cost.
         with self.lock:
-            self.transaction: Transaction | None = self._context.__enter__()
+            self.transaction = self._context.__enter__()
 
     def end(self) -> None:
         with self.lock:

@@ -1,7 +1,7 @@
 """The rows of the shared state behave the same in memory and on disk."""
 
 import random
-from contextlib import closing
+from contextlib import closing, contextmanager
 
 import pytest
 
@@ -11,6 +11,7 @@ from coterie.actors.buffer.memory_buffer import MemoryBuffer
 from coterie.actors.buffer.messages import KeepState
 from coterie.actors.buffer.storage import AFTER_ALL, MAX_ROW_KEY, RANGE_BYTES
 from coterie.actors.buffer.writer import BufferWriter
+from coterie.actors.disk.lmdb_env import LmdbEnvironment
 from coterie.actors.disk.lmdb_format import Identity
 from coterie.actors.errors import DiskFull, Overloaded, StorageError
 from coterie.proto.command import STATE_TOPIC
@@ -132,3 +133,22 @@ def test_a_large_commit_that_is_cut_off_leaves_the_stored_rows(tmp_path, failure
         storage = buffer.open_storage(1)
         assert storage is not None
         assert everything(storage) == [(b"a", b"1")]
+
+
+def test_a_writer_may_end_a_read_that_has_failed_to_begin(tmp_path, monkeypatch):
+    ends = []
+
+    def fail():
+        raise StorageError("reading failed")
+
+    @contextmanager
+    def read(self, end):
+        ends.append(end)  # A writer that must grow the file may take this before the read fails.
+        yield fail()
+
+    with closing(LmdbBuffer.open(tmp_path / "buffer", ME, 1 << 20)) as buffer, monkeypatch.context() as patch:
+        storage = buffer.new_storage()
+        patch.setattr(LmdbEnvironment, "read", read)
+        with pytest.raises(StorageError, match="reading failed"):
+            storage.get(b"key")
+        assert [end() for end in ends] == [None]
