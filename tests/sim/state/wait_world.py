@@ -4,6 +4,7 @@ It has the runners and the faults of `orders`. Each message follows a plan of sl
 asks to callees that wait too. Coroutines race and gather these. Actors signal and cancel other messages. Two versions of the code run side
 by side, with different times. Signals come early, twice, with values that don't fit, while the call is leaving, around the timeout and late.
 Some have ids, and so form queues. Calls show their stages, refuse and allow cancels, and have steps that hang or run as tasks.
+In every third seed, a call lingers from its second wait on.
 
 `wait_rules` checks that each message ends once, and that no key stays away although it has an outcome or a cancel. A sleep keeps its first
 due time. A value counts if the node has stored it, or the unfit one that it replaces, before the timeout. All attempts see the same
@@ -24,7 +25,7 @@ from functools import partial
 from unittest import mock
 
 from coterie.durable.definition import CallOptions
-from coterie.durable.turns import idling, pauses
+from coterie.durable.turns import idling, lingering, pauses
 from coterie.sdk.calls.core import TaskOptions
 from coterie.state.durable.asks import Party
 from coterie.state.durable.messages import ticket_of
@@ -76,6 +77,7 @@ class WaitWorld(AskWorld):
         random.shuffle(self.places)
         self.upgraded = 0.5
         self._rolls_back = False
+        self._lingers = seed % 3 == 0  # No plan has enough waits for the real threshold.
         self._roots: list[Case] = []
         self._payers: dict[Charge, Case] = {}
         # The retries of the task must not apply to a step.
@@ -98,6 +100,9 @@ class WaitWorld(AskWorld):
             stack.enter_context(mock.patch.object(pauses, "LONGEST_RETRY", LONGEST_PAUSE))
             if self.kernel.chance(0.8):  # Most waits of a run are so short that their calls would otherwise stay.
                 stack.enter_context(mock.patch.multiple(idling, SHORT=0.01, STAY=0.2, ASK_PATIENCE=0.05))
+            if self._lingers:
+                stack.enter_context(mock.patch.multiple(idling, MANY_WAITS=2, NOTICE_PAUSE=0.1, LONGEST_CHECK=0.1))
+                stack.enter_context(mock.patch.object(lingering, "MAX_LINGERING", 2))
             super().run()
 
     def new_process(self, node: StateNode, name: str) -> WaitProcess:
