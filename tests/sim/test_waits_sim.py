@@ -107,6 +107,11 @@ def test_the_simulator_finds_each_planted_bug(bug) -> None:
     run(seed)  # The seed passes without the bug.
 
 
+@pytest.mark.ci
+def test_a_cancel_that_lands_on_the_loser_of_a_race_reaches_the_next_wait() -> None:
+    run(12)
+
+
 @pytest.mark.long
 def test_a_seed_always_gives_the_same_run() -> None:
     first = run(10).kernel

@@ -35,6 +35,10 @@ class CancelGate:
         self._failures.update(ids)
         self.has_changed |= not self._lifts.isdisjoint(ids)
 
+    def drop_failure(self, mark_id: bytes) -> None:
+        """Note that a mark without an outcome has replaced any failure with its id."""
+        self._failures.discard(mark_id)
+
     def note_ended(self, wait: Tracked) -> None:
         """Note that the method has got the outcome of a wait, or has stopped it."""
         has_failed = isinstance(wait.outcome, BaseException) or isinstance(wait.start, Guard)

@@ -123,6 +123,8 @@ class Recorder:
         self._batch().add_mark(mark)
         if mark.outcome is not None:
             self.gate.add_failures(mark.id, *([] if mark.ask is None else [mark.wait]))
+        else:  # The method may have stopped a wait before it got the cancel that had landed there.
+            self.gate.drop_failure(mark.id)
 
     def store_result(self, step: Step, result: Output) -> bool:
         """Store a result. Returns False if it needs `queue_result` instead."""
