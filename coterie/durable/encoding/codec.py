@@ -14,6 +14,7 @@ from coterie.sdk import payloads
 from coterie.sdk.payloads import renames
 from coterie.sdk.payloads.exact import ExactCodec
 from coterie.sdk.payloads.exact.differences import Differences
+from coterie.sdk.payloads.exact.tags import without_tags
 from coterie.sdk.payloads.numbering import BY_CLASS, NO_PATHS, numbering_at
 from coterie.sdk.payloads.record_classes import BINARY, BYTES, SCALARS, Member, holds, label_of, names_taken_by, only_fitting, other_class
 from coterie.sdk.payloads.shapes import Shape, has_fields
@@ -22,6 +23,8 @@ from coterie.state.durable.messages import MAX_DATA, label_in
 
 # This text replaces the class name of a reply that only has the form with type tags. A caller of 0.6.0 quotes the text in its error.
 _ONLY_EXACT: Final = "a reply of coterie 0.7.0"
+# A result with this header is the ordinary JSON of a reply once its tags are dropped. The header has the class name of that reply.
+_PLAIN_HEADER: Final = "coterie-plain"
 ANY_JSON: Final = payloads.decoder()
 _UNTAGGED: Final = (*SCALARS, *BINARY)
 _UNCHANGED: Final = (int, str, bool, NoneType)
@@ -207,10 +210,13 @@ class Classes:
         return released
 
     def encode_result(self, value: object) -> Encoded:
-        """Like `encode_reply`, but in one form, since a step's reader has its types."""
+        """Like `encode_reply`, but in one form if the other one follows from it."""
         reply = self.encode_reply(value)
-        exact = (reply.headers or {}).get(EXACT_HEADER)
-        return _only_exact(exact.encode()) if exact else reply
+        if exact := (reply.headers or {}).get(EXACT_HEADER, "").encode():
+            with contextlib.suppress(UndecodablePayload):  # The ordinary form of bytes is no JSON.
+                if (plain := without_tags(exact)) == reply.data or ANY_JSON(plain) == ANY_JSON(reply.data):
+                    return Encoded(exact, {CLASS_HEADER: _ONLY_EXACT, EXACT_HEADER: "", _PLAIN_HEADER: label_in(reply.headers)})
+        return reply
 
     def _misfit(self, value: object, problem: str) -> InvalidRequest:
         what = f"{self._method} returned a {type(value).__name__}"
@@ -241,13 +247,15 @@ class Classes:
 
     def decode_reply(self, data: bytes, headers: dict[str, str] | None) -> Any:
         """Like `decode`. A caller that knows no types gets plain JSON."""
-        if not self._members:
-            return data if headers == {CLASS_HEADER: BYTES} else ANY_JSON(data)
-        if headers and (exact := headers.get(EXACT_HEADER)) is not None:
+        if self._members and headers and (exact := headers.get(EXACT_HEADER)) is not None:
             try:
                 return renames.read(self._exact().shape, self._exact().decode, exact.encode() or data)
             except (InvalidRequest, UndecodablePayload) as error:
-                if headers.get(CLASS_HEADER) == _ONLY_EXACT:
+                if headers.get(CLASS_HEADER) == _ONLY_EXACT and _PLAIN_HEADER not in headers:
                     raise UndecodablePayload(str(error)) from None
+        if headers and _PLAIN_HEADER in headers:  # A deploy has changed the type of a step's result.
+            data, headers = without_tags(data), {CLASS_HEADER: headers[_PLAIN_HEADER]}
+        if not self._members:
+            return data if headers == {CLASS_HEADER: BYTES} else ANY_JSON(data)
         name = label_in(headers)  # A reply is checked even without a class, since its method has declared its type.
         return renames.read(self._shape_for(name), partial(self._decode_named, name, False), data)

@@ -249,6 +249,10 @@ class Replay(Performer):
         return False
 
     @property
+    def has_format_15(self) -> bool:
+        return True
+
+    @property
     def runs_tasks(self) -> bool:
         return True  # No step begins here, and a worker stores the inputs of a task in this form.
 

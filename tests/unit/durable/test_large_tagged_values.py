@@ -3,9 +3,11 @@
 import cProfile
 import dataclasses
 import pstats
+from collections import OrderedDict
 from datetime import UTC, datetime
 from decimal import Decimal
 from functools import partial
+from typing import Any
 from zoneinfo import ZoneInfo
 
 import attrs
@@ -13,7 +15,7 @@ import msgspec
 import pytest
 from pydantic import BaseModel
 
-from coterie import InvalidRequest
+from coterie import InvalidRequest, UndecodablePayload
 from coterie.durable.encoding.codec import Classes
 from coterie.durable.encoding.state import StateCodec, StateMemory
 from coterie.sdk.payloads.exact import ExactCodec
@@ -165,3 +167,31 @@ def test_an_unknown_field_beside_a_tag_is_named():
     data, headers = results.encode_result(cart_with("dataclass", "zone"))
     data = data.replace(b'"price"', b'"colour":"red","price"', 1)
     assert results.unknown_fields(data, headers, results.decode_reply(data, headers)) == ("DataLine.colour",)
+
+
+NOON = datetime(2026, 1, 1, 12, tzinfo=BERLIN)
+TEXT = "2026-01-01T12:00:00+01:00"
+Receipt = dataclasses.make_dataclass("Receipt", [("at", datetime)])
+LaterReceipt = dataclasses.make_dataclass("Receipt", [("at", str)])
+
+
+@pytest.mark.parametrize(
+    ("earlier", "value", "later", "expected"),
+    [
+        (datetime, NOON, Any, TEXT),
+        (Receipt, Receipt(NOON), Any, {"at": TEXT}),
+        (Receipt, Receipt(NOON), LaterReceipt, LaterReceipt(TEXT)),
+        (list[datetime | None], [None, NOON], list[str | None], [None, TEXT]),
+        (dict[str, datetime], {"$coterie": NOON}, dict[str, str], {"$coterie": TEXT}),
+        (dict[str, int], OrderedDict(a=1), Any, {"a": 1}),
+    ],
+)
+def test_a_step_whose_type_has_changed_gets_its_result_without_tags(earlier, value, later, expected):
+    assert Classes(later).decode_reply(*Classes(earlier).encode_result(value)) == expected
+
+
+def test_a_result_that_needs_its_tags_is_never_read_without_them():
+    stored = Classes(DataCart).encode_result(cart_with("dataclass", "subclass", count=0))
+    later = dataclasses.make_dataclass("DataCart", [("lines", list[AttrsLine])])
+    with pytest.raises(UndecodablePayload, match="DataGift"):
+        Classes(later).decode_reply(*stored)

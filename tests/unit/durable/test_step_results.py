@@ -5,11 +5,14 @@ from __future__ import annotations
 import gc
 import weakref
 from dataclasses import dataclass
+from datetime import datetime
+from zoneinfo import ZoneInfo
 
 import pytest
 
 from coterie import ClusterActor
 from coterie.durable.encoding.codec import Classes
+from coterie.durable.testing.local_runner import LocalRunner
 from coterie.testing import LocalActor
 
 
@@ -56,3 +59,23 @@ def test_a_result_that_skips_its_decoding_is_what_a_replay_gets(hint):
     assert kept
     for value in kept:
         assert repr(results.decode_reply(*results.encode_result(value))) == repr(value)
+
+
+def noon() -> datetime:
+    return datetime(2026, 1, 1, 12, tzinfo=ZoneInfo("Europe/Berlin"))
+
+
+class Zoned(ClusterActor[None]):
+    def read(self) -> str:
+        return str(self.node.step("time", noon).tzinfo)
+
+
+@pytest.mark.parametrize("has_format_15", [False, True])
+def test_a_result_keeps_its_form_without_tags_until_all_nodes_are_upgraded(has_format_15, monkeypatch):
+    stored = []
+    decode = Classes.decode_reply
+    monkeypatch.setattr(LocalRunner, "has_format_15", has_format_15)
+    monkeypatch.setattr(Classes, "decode_reply", lambda self, data, headers: stored.append(data) or decode(self, data, headers))
+    with LocalActor(Zoned) as zoned:
+        assert zoned.ask(Zoned.read) == "Europe/Berlin"
+    assert (b"$coterie" in stored[0]) == has_format_15

@@ -14,9 +14,11 @@ from functools import lru_cache
 from itertools import combinations
 from typing import Final
 
+import msgspec
+
 from coterie.proto.tagged_json import TAG_KEY
 from coterie.sdk.payloads import class_name
-from coterie.sdk.payloads.reading import read_json
+from coterie.sdk.payloads.reading import _array, _object, read_json
 from coterie.sdk.payloads.shapes import Shape, has_fields, is_model, is_struct, tag_of
 
 CLASS: Final = TAG_KEY  # The value of this key names the class. Applications use keys such as `$class` and `$type` in their own data.
@@ -38,6 +40,24 @@ def is_tagged(data: bytes) -> bool:
 
 def count(data: bytes) -> int:
     return data.count(_MARK)
+
+
+def without_tags(data: bytes) -> bytes:
+    """Return JSON without its tags. Only the parts that have one are decoded."""
+    return msgspec.json.encode(_untagged(msgspec.Raw(data)))
+
+
+def _untagged(part: msgspec.Raw, is_inside_tag: bool = False) -> object:
+    if _MARK not in (data := bytes(part)):
+        return part
+    if data[:1] == b"[":
+        return [_untagged(each) for each in _array(data)]
+    if data[:1] != b"{":
+        return part
+    parts = _object(data)
+    if not is_inside_tag and parts.pop(CLASS, None) is not None and VALUE in parts:
+        return _untagged(parts[VALUE], is_inside_tag=True)
+    return {key: _untagged(each) for key, each in parts.items()}
 
 
 def name_of(cls: type) -> str:
