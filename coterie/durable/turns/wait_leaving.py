@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 import weakref
+from itertools import chain, islice
 from typing import Final
 
 from coterie.durable.turns.asks import (
@@ -26,6 +27,7 @@ from coterie.state.durable.messages import Identity
 from coterie.state.durable.paths import failure_id
 
 WAIT_BYTES: Final = 4096  # A wait takes about this much memory beside its data.
+NAMED_WAITS: Final = 64  # A call that lingers names this many open waits, since the cost of its note must not grow with their number.
 
 
 class LeavingWaits(WaitTable):
@@ -115,7 +117,7 @@ class LeavingWaits(WaitTable):
     def note_lingering(self) -> None:
         """Tell the cluster that the call has reacted to its outcomes, and only waits.
 
-        The note names no waits, since its cost must not grow with their number.
+        The note names its oldest waits, whose outcomes may overtake it.
         """
         if self._recorder.has_events:
             self._bind()
@@ -123,7 +125,8 @@ class LeavingWaits(WaitTable):
         if not self._is_noted:
             self._is_noted = True
             self._store_left()
-        self._turn.note_waiting(Got(self._message.topic, self._message.seq, [], False))
+        awaited = islice(chain(self._in[TrackedPhase.WAITING], self._in[TrackedPhase.ASKING]), NAMED_WAITS)
+        self._turn.note_waiting(Got(self._message.topic, self._message.seq, [each.start.entry_id for each in awaited], True))
 
     def reconsider_lingering(self) -> None:
         self._idling.reconsider()

@@ -263,6 +263,7 @@ class Notes(msgspec.Struct, array_like=True):
     paths: list[PathNote] = []  # From format 14 on, this lists the additions to the paths of strict messages, in their order.
     waits: list[NodeWait] = []  # From format 14 on, this lists the node waits that begin with this commit.
     # From format 14 on, a call that only waits names the entries whose outcomes it lacks. With an ending, the call has left its process.
+    # A call that lingers sets `is_final`, and may name only some of them.
     waiting: Got | None = None
     # From format 15 on, this lists the identities of messages whose journals lack a path, and must get one.
     adopted: list[tuple[Text, Number]] = []

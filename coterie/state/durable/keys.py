@@ -331,7 +331,7 @@ class Keys:
         has_mail = head.waiting > 0
         if has_mail and self._clock.format >= FORMAT_14 and (begins_wait or (waiting is not None and commit.ending != "retry")):
             head.waited_until = self._clock.time
-        self._note_lingering(commit, is_lingering=waiting is not None and not waiting.ids)
+        self._note_lingering(commit, is_lingering=waiting is not None and (waiting.is_final or not waiting.ids))
         # An empty mailbox ends the grant too, because the key's head may then be removed, and a grant must not outlast it.
         if commit.ending or not has_mail:
             self._end(worker, head, commit, is_away=waiting is not None)
@@ -345,6 +345,7 @@ class Keys:
                 self._post.forget_asks(caller, handled[-1].message.seq if handled else 0, {})
             self._post.change_asks(caller, commit, command.letters)
         if waiting is not None and self._post.journals.has_outcome(caller, waiting):  # It has arrived while the call was leaving.
+            self._note_lingering(commit, is_lingering=False)
             self.wake(commit.key)
         # A message of this key was cancelled during the grant, so the cancel must not wait for the pause before a retry. Only this one
         # pause is skipped, since the next grant has no `cancelled_at`.

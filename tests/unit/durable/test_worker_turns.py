@@ -8,8 +8,8 @@ import pytest
 
 from coterie.actors.errors import InvalidRequest
 from coterie.actors.runtime import LightFuture
-from coterie.durable.turns import key_worker
-from coterie.durable.turns.asks import RUN, Abandoned, Asked, StepResult, StepStart
+from coterie.durable.turns import idling, key_worker, lingering
+from coterie.durable.turns.asks import RUN, Abandoned, Asked, NodeWaitStart, StepResult, StepStart
 from coterie.durable.turns.batching import Effects
 from coterie.durable.turns.key_memory import MIN_LOADED, RETURN_AFTER
 from coterie.durable.turns.key_turn import READ_PAUSE
@@ -19,13 +19,17 @@ from coterie.durable.turns.surroundings import Surroundings
 from coterie.proto.record_batch import CLASS_HEADER, KEY_HEADER
 from coterie.sdk.holder import HolderPorts
 from coterie.state.commands import Acquire
+from coterie.state.durable import pending
+from coterie.state.durable.asks import Party
 from coterie.state.durable.commands import RegisterActor, SendMail
+from coterie.state.durable.journal_values import EventKind, NodeWait
 from coterie.state.durable.keys import SMALL_STATE
 from coterie.state.durable.messages import KEYS, Ask, Mail, Output, ticket_of
 from coterie.state.durable.repairs import CancelMessage, ImportedKey, ImportKeys, PauseActor, SkipMessage, decode_orders
 from coterie.state.durable.row_queries import RowRange
 from coterie.state.messages import DeliveryRules, StateRead
 from coterie.state.tables import pack
+from tests.sim.waiting import signal_for
 from tests.support.cores.keys import Carts
 from tests.support.cores.state_cores import Driven
 
@@ -365,3 +369,65 @@ def test_an_ended_attempt_needs_no_garbage_collector(site):
         assert waits() is None
     finally:
         gc.enable()
+
+
+# -- calls that linger ------------------------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def eager_to_linger(monkeypatch, few_waiting_calls):
+    monkeypatch.setattr(key_worker, "MIN_ASKING", 100)
+    monkeypatch.setattr(idling, "MANY_WAITS", 1)
+    monkeypatch.setattr(idling, "LINGER_PER_WAIT", 1e6)
+    monkeypatch.setattr(idling, "LINGER_PER_AGE", 1e6)
+    monkeypatch.setattr(lingering, "MAX_LINGERING", 1)
+
+
+def wait_for_signals(site, key):
+    site.node.do(SendMail("cart", [Mail(b"m", {KEY_HEADER: key, CLASS_HEADER: "buy()"}, ticket_of("cart", "m", key), 600, True)]))
+    site.run()
+    turn = site.worker.take()
+    turn.take()
+    site.run()
+    for name in "ab":
+        turn.ask(NodeWaitStart(NodeWait(b"", "", 0, EventKind.WAIT_FOR, name)), has_message=True)
+    return turn
+
+
+@pytest.mark.usefixtures("eager_to_linger")
+def test_a_pause_ends_the_lingering_at_once(site):
+    turn = wait_for_signals(site, "a")
+    site.run(1)
+    assert not turn.has_left
+    site.order(PauseActor("cart", True))
+    assert turn.has_left
+
+
+@pytest.mark.usefixtures("eager_to_linger")
+def test_a_turn_that_has_ended_frees_its_place_to_linger(site):
+    turns = []
+    for key in "ab":
+        turns.append(wait_for_signals(site, key))
+        site.run(1)
+    first, second = turns
+    assert (first.has_left, second.has_left) == (False, True)
+    site.order(SkipMessage("cart", "a"))
+    for turn in turns:
+        turn.drop_call()
+        site.worker.done(turn)
+    third = wait_for_signals(site, "c")
+    site.run(1)
+    assert not third.has_left
+
+
+@pytest.mark.usefixtures("eager_to_linger")
+@pytest.mark.parametrize("has_outcome", [False, True])
+def test_a_call_that_lingers_does_not_rest_with_an_outcome_that_has_overtaken_its_note(site, has_outcome):
+    turn = wait_for_signals(site, "a")
+    site.run(0.01)
+    if has_outcome:
+        turn.message_waits.answered = lambda *_: None  # The worker has yet to read it.
+        assert site.node.do(signal_for(Party("cart", "a"), ticket_of("cart", "m", "a"), "a", 1)).text == "stored"
+    site.run(1)
+    assert not turn.has_left
+    assert pending.answer(site.node.state.actors, "pending_work", b"", 0).actors["cart"].only_waits != has_outcome
