@@ -132,7 +132,7 @@ class CallBranches:
             return
         if len(self.waiting) > 1:
             self._note_fresh_error()
-            self.overtaking.note_error(self._own_waits())
+            self.overtaking.note_error(each for each in reversed(self.waiting.copy().items()) if each[0].get_loop() is self._loop)
         if self.late_failures is not None and not wait.is_orphan:
             self.late_failures.append((wait, [each for each in chain_of(task) if not awaiting([each])]))
 

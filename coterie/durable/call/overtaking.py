@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable
 from functools import partial
+from itertools import takewhile
 from typing import Any
 
 from coterie.durable.turns.asks import Beginning, Unwanted, has_effect
@@ -20,8 +21,10 @@ class Overtaking:
         self._beside_error: dict[Beginning, asyncio.Task[Any]] = {}  # No work has followed the error yet.
         self._overtaken: dict[Beginning, asyncio.Task[Any]] = {}
 
-    def note_error(self, waits: Iterable[tuple[asyncio.Task[Any], Beginning]]) -> None:
-        self._beside_error = {wait: task for task, wait in waits if has_effect(wait)}
+    def note_error(self, newest_first: Iterable[tuple[asyncio.Task[Any], Beginning]]) -> None:
+        """Note the open waits. An earlier error has noted all from the first known one."""
+        new = takewhile(lambda each: each[1] not in self._beside_error and each[1] not in self._overtaken, newest_first)
+        self._beside_error |= {wait: task for task, wait in reversed(list(new)) if has_effect(wait)}
 
     def note_beginning(self, wait: Beginning) -> None:
         if self._beside_error and has_effect(wait):

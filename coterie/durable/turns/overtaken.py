@@ -6,7 +6,7 @@ No retry follows once the method has returned without awaiting them.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 from coterie.durable.turns.asks import Cancelled, NodeWaitStart
 from coterie.durable.turns.cursor import Cursor
@@ -41,14 +41,14 @@ class OvertakenWaits(TaskWaits):
                 self._unwanted[wait] = None
                 cancel()
 
-    def _admit_held(self) -> list[Tracked]:
-        """Return the held waits that may begin."""
+    def _admit_held(self) -> Iterator[Tracked]:
+        """Return the held waits that may begin. Each costs only when it is taken."""
         held = self._in[TrackedPhase.HELD]
         if self._cut_off:
             self._cut_off = [each for each in self._cut_off if each in self._running]
         if self._cut_off or (self._stopped and self._await_stopped()):
-            return []
-        return [each for each in held if not ((each in self._unwanted and _needs_retry(each)) or self._awaits_cancel(each))]
+            return iter(())
+        return (each for each in held if not ((each in self._unwanted and _needs_retry(each)) or self._awaits_cancel(each)))
 
     def _awaits_cancel(self, wait: Tracked) -> bool:
         """Return whether a wait has dropped its value for a cancel that a step holds.

@@ -390,11 +390,12 @@ class Waits(OvertakenWaits):
         self.fail(PathChanged("the call runs again, to check the inputs of its steps or the value of a signal"))
 
     def _begin_held(self) -> None:
-        held = self._admit_held()
+        admitted = self._admit_held()
         if self._gather is not None:
-            held = list(filter(self._gather.admits, held))
-        if not held or not self._is_settled(held[0]):
+            admitted = filter(self._gather.admits, admitted)
+        if (first := next(admitted, None)) is None or not self._is_settled(first):  # Each wait of a fan-out comes this far.
             return
+        held = [first, *admitted]
         if self._turn.is_closing:  # The end of the grace period could cut the work off, or the stop could look like the method's own.
             self.has_withheld_step = self._is_ending = True
             return
