@@ -1,6 +1,7 @@
 """An actor's class is an ordinary class, and its usual mistakes warn."""
 
 import asyncio
+import contextlib
 import gc
 import weakref
 from abc import ABC, ABCMeta, abstractmethod
@@ -17,6 +18,7 @@ import pykka
 import pytest
 
 from coterie import AsyncClusterActor, ClusterActor, HandlerFailed, InvalidRequest
+from coterie.actors.pending_publishes import TellCollector
 from coterie.durable.definition import ActorClass
 from coterie.durable.running.instance import Instance, Work
 from coterie.testing import LocalActor, LocalActors
@@ -304,3 +306,26 @@ def test_the_times_in_an_error_keep_their_zones():
         actors.register(Shop, name="shop")
         actors.actor_named("shop", Shop).ask(Shop.enter)
     assert repr((raised.value.args, raised.value.hours)) == repr(((until,), {"sunday": [until, until.timetz()]}))
+
+
+@pytest.mark.parametrize("base", [ClusterActor[int], AsyncClusterActor[int], pykka.ThreadingActor])
+def test_a_publish_that_fails_in_the_exit_of_a_hook_fails_the_call(base):
+    class Total(base): ...
+
+    told = TellCollector()
+
+    @contextlib.contextmanager
+    def announce(run):
+        yield
+        told.refuse(InvalidRequest("the record is unfit"))
+
+    async def settle():
+        told.raise_refusal()
+
+    definition = ActorClass(Total)
+    definition.use_hooks("total", [announce])
+    instance = Instance(definition, None, 1, pytest.fail, pytest.fail)
+    work = Work(lambda: setattr(instance.actor, "state", 1))
+    with told, pytest.raises(InvalidRequest, match="unfit"):
+        asyncio.run(instance.acall(work, settle=settle)) if definition.is_async else instance.call(work, settle=told.raise_refusal)
+    assert definition.state is None or instance.actor.state == 0
