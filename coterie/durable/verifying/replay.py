@@ -87,6 +87,9 @@ class _DryTenure:
             function(*args)
             self.mutex.notify_all()
 
+    def change_call(self, _: object, function: Callable[..., object], *args: object) -> None:
+        self.change(function, *args)
+
     def follow_loss(self) -> None:
         """Do nothing, since there is no lock to lose."""
 
