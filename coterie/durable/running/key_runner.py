@@ -17,6 +17,7 @@ import pykka
 from coterie.actors.errors import describe
 from coterie.actors.host_process.thread_limit import most_threads
 from coterie.actors.runtime import LightFuture, clock
+from coterie.durable.actor import StatefulActor
 from coterie.durable.definition import ActorClass, Offer
 from coterie.durable.running.activation import Activation
 from coterie.durable.running.engine import Engine
@@ -62,6 +63,8 @@ class KeyRunner(Tenure):
         name = f"actor-{offer.name}"
         self._place = Tasks(name, engine.loop, self._loop_ended) if definition.is_async else Threads(name)
         self._has_on_stop = definition.cls.on_stop is not pykka.Actor.on_stop
+        cls = definition.cls
+        self._has_set_up = self._has_on_stop or cls.on_start is not pykka.Actor.on_start or cls.__init__ is not StatefulActor.__init__
         # The number of waiting calls is limited, because each plain call keeps its thread while it waits. Its callees, the node and other
         # processes of the container need threads too.
         most_held_up = MAX_HELD_UP if definition.is_async else min(MAX_HELD_UP, most_threads() // 4)
@@ -225,10 +228,12 @@ class KeyRunner(Tenure):
             # instance is stopped directly: `_evict` would scan all instances again for each call that ends.
             turn.shed()
             self._stop([self._kept.pop(turn.key).activation])
-        else:
+        elif (state_bytes := turn.shed()) or self._has_set_up:
             kept = self._kept[turn.key]
-            kept.weight = 1 + turn.shed() // STATE_PER_INSTANCE
+            kept.weight = 1 + state_bytes // STATE_PER_INSTANCE
             self._weight += kept.weight
+        else:  # The instance has nothing worth keeping, and would only give the garbage collector work.
+            self._kept.pop(turn.key).activation.retire_instance()
         # The cluster still counts the lost turn's key as granted to this worker, so the whole worker gives up to free the key.
         if turn.lost and turn.lost != TAKEN and not self._worker.lost:
             self._worker.lose(turn.lost)
