@@ -112,7 +112,8 @@ class WaitTable:
         # a wait, or to choose among the outcomes so far. Each act of the method increments `_activity`.
         self._has_branches = cursor.has_branches
         self._has_method_ended = False
-        self._is_ending = False  # It is set together with `failure`, `has_withheld_step` and `_has_method_ended`.
+        self._awaits_tasks = False  # Whether the method has ended, but its call must outlast the runs of its tasks.
+        self._is_ending = False  # It is set together with `failure`, `has_withheld_step`, `_awaits_tasks` and `_has_method_ended`.
         # Whether work has followed a timeout.
         self._has_timeout = bool(cursor.entries) and any(mark_of(each) in TIMEOUTS and each.size for each in cursor.entries.values())
         self.branches: Branches | None = None

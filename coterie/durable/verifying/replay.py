@@ -87,6 +87,9 @@ class _DryTenure:
             function(*args)
             self.mutex.notify_all()
 
+    def change_call(self, _: object, function: Callable[..., object], *args: object) -> None:
+        self.change(function, *args)
+
     def follow_loss(self) -> None:
         """Do nothing, since there is no lock to lose."""
 
@@ -247,6 +250,10 @@ class Replay(Performer):
     @property
     def _is_loop_closing(self) -> bool:
         return False
+
+    @property
+    def has_format_15(self) -> bool:
+        return True
 
     @property
     def runs_tasks(self) -> bool:

@@ -331,15 +331,12 @@ class Keys:
         has_mail = head.waiting > 0
         if has_mail and self._clock.format >= FORMAT_14 and (begins_wait or (waiting is not None and commit.ending != "retry")):
             head.waited_until = self._clock.time
-        self._note_lingering(commit, is_lingering=waiting is not None and not waiting.ids)
+        self._note_lingering(commit, is_lingering=waiting is not None and (waiting.is_final or not waiting.ids))
         # An empty mailbox ends the grant too, because the key's head may then be removed, and a grant must not outlast it.
         if commit.ending or not has_mail:
             self._end(worker, head, commit, is_away=waiting is not None)
         else:
-            if commit.error and self._retries_wait(head, commit):
-                rows.set_error(head, commit.error)
-            if pack(head) != before:  # A commit that has only steps leaves the head as it is.
-                rows.save(head)
+            self._continue(head, commit, before)
         caller = Party(self.record.name, commit.key)
         # The effects are sent only after the head is saved, because a key may send a message to itself.
         self._post.outputs.send_effects(caller, commit, handled, command.letters, worker.keeps_outcomes)
@@ -348,6 +345,7 @@ class Keys:
                 self._post.forget_asks(caller, handled[-1].message.seq if handled else 0, {})
             self._post.change_asks(caller, commit, command.letters)
         if waiting is not None and self._post.journals.has_outcome(caller, waiting):  # It has arrived while the call was leaving.
+            self._note_lingering(commit, is_lingering=False)
             self.wake(commit.key)
         # A message of this key was cancelled during the grant, so the cancel must not wait for the pause before a retry. Only this one
         # pause is skipped, since the next grant has no `cancelled_at`.
@@ -358,7 +356,14 @@ class Keys:
         if commit.handled:
             self.grants.lingering.pop(commit.key, None)
         elif is_lingering or commit.key in self.grants.lingering:
-            self.grants.lingering[commit.key] = is_lingering
+            self.grants.lingering[commit.key] = set() if is_lingering else None
+
+    def _continue(self, head: Head, commit: KeyCommit, before: bytes) -> None:
+        """Save a key that keeps its grant, unless its encoded head is as before."""
+        if commit.error and self._retries_wait(head, commit):
+            self.rows.set_error(head, commit.error)
+        if pack(head) != before:  # A commit that has only steps changes nothing here.
+            self.rows.save(head)
 
     def _retries_wait(self, head: Head, commit: KeyCommit) -> bool:
         """Return whether a commit counts a failure of a strict call that keeps running."""
@@ -508,10 +513,14 @@ class Keys:
         self._release(head)
         return True
 
+    def take_outcome(self, key: str, entry_id: bytes) -> bool:
+        """Note that a call has a new outcome. Returns whether it had left its process."""
+        if (outcomes := self.grants.lingering.get(key)) is not None:
+            outcomes.add(entry_id)
+        return self.wake(key)
+
     def wake(self, key: str) -> bool:
         """Let a call that has left its process run again. Returns whether it had left."""
-        if key in self.grants.lingering:
-            self.grants.lingering[key] = False
         head = self.rows.find(key)
         return head is not None and head.is_away and self.retry(head)
 
