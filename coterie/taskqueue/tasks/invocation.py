@@ -76,14 +76,14 @@ class Scope:
         task = self._call.task
         is_traced = task is not None and bool(task.headers or TRACING.refresh())
         # Most calls can skip the slow stack of observers.
-        return self._observers() if is_traced or self._around or hooks.INTEGRATIONS else _UNWRAP
+        return self._observers(is_traced) if is_traced or self._around or hooks.INTEGRATIONS else _UNWRAP
 
     @contextlib.contextmanager
-    def _observers(self) -> Iterator[None]:
+    def _observers(self, is_traced: bool) -> Iterator[None]:
         with contextlib.ExitStack() as stack:
             for integration in hooks.INTEGRATIONS:
                 stack.enter_context(integration.around(self._run, self._call.kind))
-            if self._call.task is not None:
+            if is_traced and self._call.task is not None:
                 stack.enter_context(task_spans.running(self._call.task))
             for hook in self._around:
                 stack.push(self._note)
