@@ -78,6 +78,7 @@ class TaskBackend(_BaseBackend):
             raise ImproperlyConfigured(f"settings.TASKS[{alias!r}] has no option {unknown[0]!r}; the options are {', '.join(DEFAULTS)}")
         self._options = DEFAULTS | {"on_commit": params.get("ENQUEUE_ON_COMMIT", True)} | given  # the name in earlier django-tasks
         self._on_commit = transactions.checked(f"TASKS[{alias!r}]", self._options.pop("on_commit"))
+        self._checked: dict[str, Queue] = {}  # These queues were made with this backend's options. The key is Django's name.
         in_children = self._options["process"]
         if isinstance(in_children, _LISTS) and self.queues and (unknown := [name for name in in_children if name not in self.queues]):
             raise ImproperlyConfigured(f"settings.TASKS[{alias!r}]: PROCESS names {unknown[0]!r}, which is not in QUEUES; add it there")
@@ -96,7 +97,10 @@ class TaskBackend(_BaseBackend):
 
     def _queue(self, name: str) -> Queue:
         """Return the task of coterie for a queue, and let this process run it."""
-        return self._queue_in(name, loading.project_cluster())
+        queue = self._checked.get(name)
+        if queue is None or queue is not _queues.get((self.alias, name)):  # A backend with other settings may have replaced it.
+            queue = self._checked[name] = self._queue_in(name, loading.project_cluster())
+        return queue
 
     def _queue_in(self, name: str, cluster: Cluster) -> Queue:
         with IMPORTING:

@@ -125,8 +125,10 @@ def _is_loaded(name: str) -> bool:
 
 def of_task(task: object) -> Package | None:
     """Return the package whose `@task` has made an object, or None if it is no task."""
-    loaded = (_package(name) for name in NAMES if _is_loaded(name))
-    return next((package for package in loaded if isinstance(task, package.Task)), None)
+    for name in NAMES:
+        if _is_loaded(name) and isinstance(task, (package := _package(name)).Task):
+            return package
+    return None
 
 
 def of_caller() -> Package:

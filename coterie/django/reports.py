@@ -95,7 +95,8 @@ def to_json(value: Any, what: str = "", limit: int | None = None) -> bytes:
 
 def report_of(record: TaskRecord) -> Report:
     """Return the history of a task, with lost attempts and the one that runs."""
-    report, run = msgspec.convert(json.loads(record.result or b"{}"), Report), record.run
+    report = msgspec.convert(json.loads(record.result), Report) if record.result else Report()
+    run = record.run
     lost = record.attempt - report.seen - (run is not None)
     if report.handed_back and not record.declined:  # format 5 counts such an attempt
         lost -= 1

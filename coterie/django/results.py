@@ -40,9 +40,11 @@ def package_of(task: Any) -> packages.Package:
 
 def as_enqueued(task: Any, call: dict[str, Any]) -> Any:
     run_after = call["run_after"] and _local(datetime.fromisoformat(call["run_after"]))
-    return dataclasses.replace(
-        task, backend=call["backend"], queue_name=call["queue"], run_after=run_after, priority=call.get("priority", 0)
-    )
+    priority = call.get("priority", 0)
+    has_same_route = task.backend == call["backend"] and task.queue_name == call["queue"]
+    if has_same_route and task.priority == priority and task.run_after is None and run_after is None:
+        return task  # Django would validate a copy again.
+    return dataclasses.replace(task, backend=call["backend"], queue_name=call["queue"], run_after=run_after, priority=priority)
 
 
 def _local(moment: datetime) -> datetime:
@@ -64,7 +66,7 @@ def result_of(task: Any, call: dict[str, Any], record: TaskRecord, report: Repor
         id=record.id,
         enqueued_at=_moment(record.enqueued),
         started_at=_moment(report.started),
-        last_attempted_at=_moment(max((each.started for each in attempts), default=0)),
+        last_attempted_at=_moment(max([each.started for each in attempts], default=0)),
         finished_at=_moment(record.ended) if record.state in ENDED else None,
         args=call["args"],
         kwargs=call["kwargs"],

@@ -254,7 +254,7 @@ def test_tests_leave_the_real_cluster_that_their_script_has_used(project: Projec
 
 
 def test_the_backend_for_django_tasks(project: Project) -> None:
-    assert "Ran 18 tests" in project.manage("test", "shop.backend", "shop.eager")
+    assert "Ran 19 tests" in project.manage("test", "shop.backend", "shop.eager")
     assert "undeclared" not in dict(project.ran())
 
 
@@ -269,7 +269,7 @@ def test_tells_wait_for_the_commit(project: Project) -> None:
 @pytest.mark.skipif(not (find_spec("django.tasks") and find_spec("django_tasks")), reason="needs Django 6 and django-tasks")
 def test_the_backport_has_its_own_classes_signals_and_exceptions_on_django_6(project: Project) -> None:
     (project.directory / "shop" / "both.py").write_text(BOTH_PACKAGES)
-    assert "Ran 16 tests" in project.manage("test", "shop.backend", "shop.both", TASKS_PACKAGE="django_tasks")
+    assert "Ran 17 tests" in project.manage("test", "shop.backend", "shop.both", TASKS_PACKAGE="django_tasks")
 
 
 BOTH_PACKAGES = """

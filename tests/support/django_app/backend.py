@@ -92,6 +92,12 @@ class Backend(TransactionTestCase):
         postponed = finished(tasks.postpone_once.enqueue())
         assert (postponed.status, postponed.attempts, postponed.errors) == ("SUCCESSFUL", 2, [])
 
+    def test_a_queue_runs_with_the_options_of_the_backend_that_used_it_last(self):
+        backends = [TaskBackend("default", {"OPTIONS": {"RETRIES": retries}}) for retries in (0, 1)]
+        for retries in (0, 1, 0):
+            assert finished(backends[retries].enqueue(tasks.echo, [], {})).status == "SUCCESSFUL"
+            assert cluster._functions.tasks["django:default:default"].options.retries == retries
+
     def test_a_retry_from_a_task_group_is_no_failure(self):
         seen = self.record_signals()
         result = finished(tasks.postpone_in_group.enqueue())
