@@ -378,7 +378,7 @@ _FIELDS_IN_14: Final = TaskRecord.__struct_fields__.index("module")
 def task_row(task: TaskRecord) -> tuple[object, ...]:
     """Return the values to store. Without those of format 15, 0.11.0 writes the same."""
     values = astuple(task)
-    return values if task.module or task.call or task.budgeted else values[:_FIELDS_IN_14]
+    return values if task.module or task.call or task.id_lifetime or task.budgeted else values[:_FIELDS_IN_14]
 
 
 decode_task: Final = msgspec.msgpack.Decoder(TaskRecord | None).decode

@@ -187,3 +187,11 @@ def test_a_share_reserves_nothing_that_a_backlog_would_not(form, of_worker, of_t
     work(node, "p", "q", **{"ahead": 128, "share": 20, **of_worker})
     send(node, tasks(10, **of_tasks))
     assert [task.run.reserved for task in node.state.tasks.running.values()] == [False] * expected
+
+
+@pytest.mark.parametrize("field", [{"module": "shop"}, {"call": bytes(8)}, {"id_lifetime": 1000}])
+def test_a_snapshot_keeps_each_field_of_a_task_that_has_started_at_once(field):
+    node = Driven()
+    work(node, "p")
+    send(node, tasks(2, **field))
+    assert SharedState.restored(node.state.snapshot()).tasks.running == node.state.tasks.running
