@@ -7,12 +7,15 @@ import msgpack
 import pytest
 
 from coterie.actors.errors import NoQuorum
+from coterie.actors.host_process.green import Bell
 from coterie.actors.runtime import LightFuture
 from coterie.sdk.link import batching
 from coterie.state.codec import decode
 from coterie.state.messages import AppliedBatch
 from coterie.state.tasks.commands import Enqueue
 from tests.support.waiting import eventually
+
+FOR_EVER = 3600
 
 
 class Node:
@@ -36,11 +39,28 @@ class Node:
         return block
 
 
+def long_waits(monkeypatch, kind, method):
+    """Return a list that gets each object on which a thread waits `FOR_EVER`."""
+    original = getattr(kind, method)
+    waits = []
+
+    def wait(self, *given, **named):
+        if FOR_EVER in (*given, *named.values()):
+            waits.append(self)
+        return original(self, *given, **named)
+
+    monkeypatch.setattr(kind, method, wait)
+    return waits
+
+
 @pytest.fixture
 def gathering(monkeypatch):
     """Yield a node, threads, a function that enqueues, and a task that waits for a second one."""
-    monkeypatch.setattr(batching, "LINGER", 3600)
-    monkeypatch.setattr(batching, "GATHER", 3600)
+    monkeypatch.setattr(batching, "LINGER", FOR_EVER)
+    monkeypatch.setattr(batching, "GATHER", FOR_EVER)
+    # Until a thread has begun its wait, it may still decide to send the tasks itself.
+    lingering = long_waits(monkeypatch, LightFuture, "get")
+    gathers = long_waits(monkeypatch, Bell, "wait")
     node = Node()
     combiner = batching.Combiner(lambda: node)
 
@@ -51,11 +71,11 @@ def gathering(monkeypatch):
         earlier = [pool.submit(enqueue, "a")]
         eventually(lambda: not node.requests.empty(), "the first task is sent")
         earlier += [pool.submit(enqueue, each) for each in "bc"]
-        eventually(lambda: len(combiner._waiting) == 2, "two tasks wait")
+        eventually(lambda: len(lingering) == 2, "two tasks wait")
         assert [node.answer(), node.answer()] == [True, False]
         assert [each.result(60) for each in earlier] == [b"a", b"b", b"c"]
         first = pool.submit(enqueue, "first")
-        eventually(lambda: combiner._gathering is not None, "the first thread waits for the other")
+        eventually(lambda: gathers, "the first thread waits for the other")
         yield node, pool, enqueue, first
 
 
