@@ -62,7 +62,7 @@ class StateCommand(Apply):
 class StateBatch(StateCommand):
     """Apply several commands, each with its own outcome. Returns AppliedBatch.
 
-    The log gets the usual record for each command. They share a session, and have the numbers from 1 on.
+    The log gets a record for each command, or one packed record. The commands share a session, and have the numbers from 1 on.
     `data` is the msgpack list of their `op` and `data`.
     """
 

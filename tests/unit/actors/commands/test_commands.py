@@ -12,7 +12,7 @@ from coterie.actors.commands.sessions import Sessions
 from coterie.actors.delivery.command_log import CommandLog
 from coterie.actors.errors import AlreadyApplied, HandlerFailed, SessionExpired
 from coterie.actors.messages import Applied
-from coterie.proto.command import Command, UnknownCommand, decode_command, encode_command
+from coterie.proto.command import Command, UnknownCommand, decode_command, encode_command, encode_packed
 from coterie.proto.errors import WireError
 
 MINE, THEIRS = b"m" * 8, b"t" * 8
@@ -64,7 +64,9 @@ def test_random_bytes_decode_to_a_command_or_raise_wire_error(data):
         command = decode_command(data)
     except WireError:
         return
-    assert decode_command(encode_command(*msgspec.structs.astuple(command))) == command
+    *values, more = msgspec.structs.astuple(command)
+    op, first, origin, ticket, session, _ = values
+    assert decode_command(encode_packed(op, [first, *more], origin, ticket, session) if more else encode_command(*values)) == command
 
 
 @pytest.mark.parametrize("damage", [b"", b"\x90", b"\x95\x01", b"\xc0", record("a") + b"x", record("a")[:-1]])
