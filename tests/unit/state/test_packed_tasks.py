@@ -4,6 +4,8 @@ import attrs
 import pytest
 
 from coterie.actors.commands import proposals
+from coterie.actors.commands.sessions import StateSessions
+from coterie.actors.errors import Indeterminate
 from coterie.proto.command import count_commands
 from coterie.proto.formats import FORMAT_14, FORMAT_15
 from coterie.state.codec import decode_result, encode
@@ -14,6 +16,7 @@ from coterie.state.messages import MAX_BATCH, request_encoded
 from coterie.state.state import SharedState
 from coterie.state.tasks.commands import ChangeTasks, EndAttempt, Enqueue, Work
 from coterie.state.tasks.scheduler import SHARE_PATIENCE
+from coterie.state.tasks.steps import STEP_PREFIX
 from tests.support.cores.state_cores import Driven
 
 NOW = 1_800_000_000_000
@@ -107,6 +110,29 @@ def test_a_request_takes_effect_once_although_only_one_node_packs_it(is_packed_f
     assert [results(reply) for reply in replies] == [expected, expected]
 
 
+def test_the_limit_of_the_sessions_counts_tasks(monkeypatch):
+    monkeypatch.setattr(StateSessions, "max_rows", 25)
+    node = Driven()
+    for prefix in "abc":
+        send(node, tasks(10, prefix))
+    assert len(node.core.sessions) == len(list(node.core.sessions.rows())) == 20
+
+
+def test_a_late_retry_of_accepted_work_gets_each_result_after_its_session_is_forgotten(monkeypatch):
+    monkeypatch.setattr(StateSessions, "max_rows", 5)
+    node = Driven()
+    node.commits = False
+    message = attrs.evolve(batch(tasks(3)), continues=True)
+    first = node.ask(message)
+    node.run(11)
+    assert isinstance(first.error, Indeterminate)
+    node.core.apply(node.held.pop()[0])
+    node.commits = True
+    send(node, tasks(5, "other"))
+    assert node.core.sessions.find(message.session, 1) is None
+    assert results(node.ask(attrs.evolve(message, again=True))) == [Done(1)] * 3
+
+
 def test_the_window_and_a_pass_count_tasks(monkeypatch):
     monkeypatch.setattr(proposals, "WINDOW", 20)
     node = Driven()
@@ -124,6 +150,17 @@ def test_tasks_that_start_at_once_write_no_row():
     work(node, "p", slots=4)
     node.state.apply_all(2, "enqueue", [encode(each)[1] for each in tasks(4)])
     assert (busy(node), node.state.take_written()) == ({"p": 4}, 0)
+
+
+def test_in_format_14_a_task_that_starts_at_once_writes_the_rows_that_older_nodes_compare():
+    worker = Work("mail", "n3", "p", 1, 10.0, time=NOW)
+    written = []
+    for commands in [worker, *tasks(1)], [*tasks(1), worker]:
+        state = Driven(form=FORMAT_14).state
+        for index, command in enumerate(commands, 1):
+            state.apply(index, *encode(command))
+        written.append(state.take_written())
+    assert written[0] == written[1] != 0
 
 
 def test_the_tasks_of_a_batch_start_by_priority_key_and_age():
@@ -150,6 +187,27 @@ def test_each_ending_of_a_batch_has_its_own_effect():
     records = node.state.tasks.records
     assert (records["t0"].result, records["t2"].result, records["t5"].attempt) == (b"first", b"third", 2)
     assert node.state.tasks.open_bytes == records["t4"].size + records["t5"].size
+
+
+def test_each_step_whose_task_succeeds_in_a_batch_gets_its_outcome():
+    node = Driven()
+    ended = []
+    node.state.tasks.on_step_end = ended.append
+    work(node, "p", slots=4)
+    enqueued = [*tasks(1, "before"), *tasks(2, STEP_PREFIX), *tasks(1, "after")]
+    send(node, enqueued)
+    send(node, [ending(node, each.id) for each in enqueued])
+    assert [task.id for task in ended] == [f"{STEP_PREFIX}0", f"{STEP_PREFIX}1"]
+    assert states(node) == {"before0": "succeeded", "after0": "succeeded"}
+
+
+def test_a_node_that_has_loaded_a_snapshot_gives_the_same_shares():
+    node = Driven()
+    work(node, "p", "q", ahead=128, share=20)
+    loaded = SharedState.restored(node.state.snapshot())
+    for state in node.state, loaded:
+        state.apply_all(3, "enqueue", [encode(each)[1] for each in tasks(8)])
+        assert state.tasks.queues["mail"].busy == {("n3", "q"): 8}
 
 
 def test_a_quick_process_gets_tasks_until_it_has_its_share():
