@@ -75,14 +75,15 @@ class ChargeChecks:
     def of(self, task: TaskRecord) -> Charge:
         return self.charges[_name_in(task)]
 
-    def applied(self, state: SharedState, command: Command, result: object) -> list[TaskRecord]:
-        """Check the effects of one command. Returns the tasks that it has started."""
+    def applied(self, state: SharedState, results: list[tuple[Command, object]]) -> list[TaskRecord]:
+        """Check the effects of the commands of one record. Returns the tasks that it has started."""
+        commands = [command for command, _ in results]
         before = self.open
         self.open = tasks_of(state)
         for ended in (change.task for change in state.changes if isinstance(change, TaskEnded)):
-            self._end(before[ended.id], ended, command)
+            self._end(before[ended.id], ended, commands)
         for task in before.values():
-            if task.run is not None and _has_ended_run(command, task, self.open.get(task.id)):
+            if task.run is not None and any(_has_ended_run(command, task, self.open.get(task.id)) for command in commands):
                 self.of(task).running.discard(task.run.token)
         for task in (each for each in self.open.values() if each.id not in before):
             self._enqueue(self.of(task))
@@ -97,13 +98,14 @@ class ChargeChecks:
         self._kernel.require(has_tries and step.result is None and not step.is_open, f"twice: {step} is enqueued again")
         step.is_open = True
 
-    def _end(self, before: TaskRecord, ended: TaskRecord, command: Command) -> None:
+    def _end(self, before: TaskRecord, ended: TaskRecord, commands: list[Command]) -> None:
         step = self.of(before)
         step.is_open = False
         self._kernel.seen[f"tries {ended.state}"] += 1
         step.failures += ended.state == "failed" and not ended.result
-        if isinstance(command, EndAttempt) and command.id == before.id and command.outcome is Outcome.SUCCEEDED:
-            step.result = command.token
+        for command in commands:
+            if isinstance(command, EndAttempt) and command.id == before.id and command.outcome is Outcome.SUCCEEDED:
+                step.result = command.token
 
     def check_failure(self, step: Charge, has_given_up: bool) -> str:
         """Return why a step must not raise `GaveUp` or `CallCancelled`, or ""."""
