@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import uuid
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Never, Self, TypeVar
 
 import pykka
@@ -91,6 +91,12 @@ class StatefulActor(Generic[S]):
         Raises InvalidRequest in an actor without keys.
         """
         open_call(vars(self)["actor_inbox"], "delete_key").delete_key()
+
+
+def setter_for(cls: type) -> Callable[[Any, str, Any], None]:
+    """Return the engine's `setattr`, which skips the check that only messages need."""
+    has_own = any("__setattr__" in vars(base) for base in cls.__mro__ if base not in (StatefulActor, object))
+    return setattr if has_own else object.__setattr__
 
 
 class ClusterActor(StatefulActor[S], pykka.ThreadingActor, metaclass=WithoutABC):

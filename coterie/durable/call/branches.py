@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, MutableMapping
 from contextvars import Context
 from functools import partial
 from typing import Any, Final, Protocol
@@ -51,7 +51,7 @@ class CallBranches:
         self._loop = asyncio.get_running_loop()
         self._main = call.main_task
         # The further tasks, oldest first. Each has the number of cancellations that its creator had at that time.
-        self._tasks: weakref.WeakKeyDictionary[asyncio.Task[Any], int] = weakref.WeakKeyDictionary()
+        self._tasks: MutableMapping[asyncio.Task[Any], int] = {}
         self._added = 0  # The number of further tasks that the call has had.
         # The end of a task reaches those that await it through callbacks, which no inspection can see. The loop has had the passes
         # for that since so many tasks have ended.
@@ -72,6 +72,8 @@ class CallBranches:
 
     def add(self, task: asyncio.Task[Any]) -> None:
         if task not in self._tasks:
+            if not self._added:  # A weak dictionary is costly to create, and most calls have no further task.
+                self._tasks = weakref.WeakKeyDictionary()
             self._added += 1
             creator = asyncio.current_task(task.get_loop())
             self._tasks[task] = 0 if creator is None else creator.cancelling()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 from typing import TYPE_CHECKING, Final
 
@@ -23,8 +24,6 @@ _AWAITS_ORPHAN: Final = (
 
 async def finish(call: ActorCall, result: object) -> object:
     """Await a method's result, and then the work that it has left."""
-    import asyncio
-
     assert call.unawaited is not None
     try:
         if inspect.isawaitable(result):
@@ -47,9 +46,10 @@ async def finish(call: ActorCall, result: object) -> object:
     call.unawaited.note_result(result)
     if call.branches is not None and call.branches.has_tasks:
         await _join(call.branches)
-    if call.unawaited.find(has_raised=False):
-        await _settle()
-    call.unawaited.check(has_raised=False)
+    if not call.unawaited.is_empty:
+        if call.unawaited.find(has_raised=False):
+            await _settle()
+        call.unawaited.check(has_raised=False)
     if call.has_stopped_task:
         await _await_stopped_tasks(call)
     return result
@@ -64,8 +64,6 @@ async def _await_stopped_tasks(call: ActorCall) -> None:
 
 async def _settle(branches: CallBranches | None = None) -> None:
     """Let the other tasks reach their next wait, even after the lead of an error."""
-    import asyncio
-
     for _ in range(2 * LEAD_PASSES):
         if branches is None or branches.has_tasks:
             await asyncio.sleep(0)

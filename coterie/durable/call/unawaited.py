@@ -77,6 +77,10 @@ class Unawaited:
         self._before_latest_wait = 0  # The coroutines up to this number are older than the latest wait that has begun.
         self._before_latest_error = 0  # The error of a wait may have skipped the methods up to this number.
 
+    @property
+    def is_empty(self) -> bool:
+        return not self._created
+
     def add(self, coroutine: Coroutine[Any, Any, Any], argument: object, method: str = "") -> None:
         previous = self._latest
         self._check_latest()

@@ -47,4 +47,4 @@ class MessageReader(NamedTuple):
             call = method.decode(data, headers, unknown)
         except (UndecodablePayload, InvalidRequest) as error:
             raise unfit(f"the message doesn't fit {self.cls.__name__}: {error}") from None
-        return Incoming(call, method.replies if asks else None, tuple(sorted(unknown)))
+        return Incoming(call, method.replies if asks else None, tuple(sorted(unknown)) if unknown else ())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 from collections.abc import Callable
 from contextvars import Context, copy_context
@@ -125,11 +126,10 @@ class Activation(Performer):
     # -- coroutines. The task's own context has only coterie's variables ----------------------------------------------------------
 
     async def arun(self) -> None:
-        import asyncio
-
         self._task = asyncio.current_task()
         try:
-            await self._astop_outdated()
+            if self._outdated is not None:
+                await self._astop_outdated()
             while (message := self._next()) is not None:
                 if self._instance is None:
                     await in_context(copy_context(), self._astart(message))
@@ -151,8 +151,6 @@ class Activation(Performer):
             await self._astop_outdated()
 
     async def astop(self) -> None:
-        import asyncio
-
         self._task = asyncio.current_task()
         self.retire_instance()
         await self._astop_outdated()
@@ -184,13 +182,12 @@ class Activation(Performer):
             if not (turn.accepts and turn.has_message):
                 return None
             if self._instance is not None:
-                self._instance.actor.token = turn.token
+                self._definition.assign(self._instance.actor, "token", turn.token)
             return turn.take()
 
     def _create(self) -> Instance:
-        engine = self._tenure.engine
         turn = self._turn
-        self._instance = Instance(self._definition, turn.state, turn.token, lambda: engine.link, self._send, turn.key, self, self)
+        self._instance = Instance(self._definition, turn.state, turn.token, self._tenure.get_link, self._send, turn.key, self, self)
         return self._instance
 
     def _failed_to_start(self, message: Message, error: BaseException, began: float) -> None:

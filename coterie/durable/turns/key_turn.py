@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from functools import partial
+from operator import attrgetter
 from typing import Final, NamedTuple, Protocol
 
 from coterie.actors.errors import InvalidRequest, describe
@@ -25,6 +26,7 @@ from coterie.state.tables import pack
 
 READ_AFTER_CALL: Final = "the call that began this read of rows has ended; await it in the call"
 READ_PAUSE: Final = 1000  # If a call's rows could not be read, its message runs again after this many milliseconds.
+_ASKS: Final = attrgetter("asks")
 
 RowRead = LightFuture[RowPage | BaseException]  # A read of rows yields a page, or an error that the call must raise.
 
@@ -110,7 +112,7 @@ class KeyTurn(Turn):
     @property
     def has_ask(self) -> bool:
         """Whether a caller waits for one of its messages."""
-        return any(message.asks for message in self._messages)
+        return any(map(_ASKS, self._messages))
 
     @property
     def first_method(self) -> str:

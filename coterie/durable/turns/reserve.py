@@ -53,14 +53,18 @@ class Reserve:
 
     def set_busy(self, is_busy: bool) -> None:
         """Note whether any call runs from now on."""
+        if self._busy_since is None:
+            self._busy_since = self._now() if is_busy else None
+        elif not is_busy:
+            self._busy += self._now() - self._busy_since
+            self._busy_since = None
+
+    def turn_ended(self) -> None:
         now = self._now()
         if self._busy_since is not None:
             self._busy += now - self._busy_since
-        self._busy_since = now if is_busy else None
-
-    def turn_ended(self) -> None:
-        self.set_busy(self._busy_since is not None)
-        self._ended.append((self._now(), self._busy_at_end))
+            self._busy_since = now
+        self._ended.append((now, self._busy_at_end))
         self._busy_at_end = self._busy
 
     def forget_turns(self) -> None:

@@ -143,6 +143,12 @@ class Grants(dict[str, Grant]):
 
     def fit_for(self, head: Head) -> Collection[Worker]:
         """Return the workers that would find all rows and outcomes of a key."""
+        for worker in self.workers.values():  # This is a plain loop because `all` is slow, and each grant passes here.
+            if worker.reads < FORMAT_15 or self._earlier:
+                return self._fit_in_upgrade(head)
+        return self.workers.values()
+
+    def _fit_in_upgrade(self, head: Head) -> Collection[Worker]:
         if self._needs_format_15(head):
             return [worker for worker in self.workers.values() if worker.reads >= FORMAT_15]
         if self._needs_format_14(head):
@@ -166,7 +172,7 @@ class Grants(dict[str, Grant]):
         return False
 
     def _needs_format_13(self, head: Head) -> bool:
-        for worker in self.workers.values():  # This is a plain loop because `all` is slow, and each grant passes here twice.
+        for worker in self.workers.values():
             if not worker.reads:
                 return self._clock.format >= FORMAT_13 and (bool(head.shelves) or self._has_marks(head))
         return False
@@ -354,6 +360,7 @@ class Grants(dict[str, Grant]):
 
     def _grant(self, head: Head, worker: Worker) -> None:
         worker.granted += 1
-        last = not [other for other in self.fit_for(head) if other is not worker and other.line not in head.declined]
+        fit = self.fit_for(head) if len(self.workers) > 1 else ()
+        last = not [other for other in fit if other is not worker and other.line not in head.declined]
         self.add(Grant(head.key, worker.lock, worker.granted, self._clock.revision, self._clock.time, last))
         self._changed(KeysGranted(worker.lock))

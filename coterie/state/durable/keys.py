@@ -7,13 +7,12 @@ in commits. A commit is fenced by its grant, as a checkpoint is by its turn.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from itertools import islice
 from typing import Any, Final, Protocol
 
 import msgspec
 
 from coterie.proto.formats import FORMAT_11, FORMAT_12, FORMAT_13, FORMAT_14, FORMAT_15
-from coterie.proto.record_batch import BUDGET_HEADER, IDENTITY_HEADER, KEY_HEADER
+from coterie.proto.record_batch import BUDGET_HEADER, IDENTITY_HEADER, KEY_HEADER, TIMER_HEADER
 from coterie.state.durable.asks import Asks, Party
 from coterie.state.durable.commands import KeyCommit, KeyCommits, SendMail
 from coterie.state.durable.followed import Followed
@@ -112,10 +111,10 @@ class Keys:
         head = self.rows.head(grant.key)
         messages: list[Message] = []
         size = 0
-        for waiting in islice(self.rows.messages(head), GRANT_MESSAGES):
+        count = min(head.waiting, GRANT_MESSAGES)
+        for waiting in self.rows.messages(head):
             messages.append(self._checked(head, waiting.message) if messages else self.first(head, waiting.message, is_new=True))
-            size += size_of(waiting.message)
-            if size > GRANT_BYTES:
+            if len(messages) == count or (size := size + size_of(waiting.message)) > GRANT_BYTES:
                 break
         state = self.rows.state_of(head) if head.state_bytes <= SMALL_STATE else None
         about_first = head.failures, head.fruitless, head.attempt, grant.last
@@ -124,6 +123,8 @@ class Keys:
         )
 
     def _checked(self, head: Head, message: Message) -> Message:
+        if not message.headers or TIMER_HEADER not in message.headers:
+            return message
         return message if has_identity(message) and Identity.of(message).is_kept else self.timers.checked(head.key, message)
 
     def first(self, head: Head, message: Message, is_new: bool) -> Message:
@@ -306,7 +307,7 @@ class Keys:
     def _commit(self, worker: Worker, grant: Grant, commit: KeyCommit, command: KeyCommits) -> None:
         rows = self.rows
         head = rows.head(commit.key)
-        before = pack(head)
+        before = b"" if commit.ending else pack(head)  # Only `_continue` needs this.
         handled = self._pop(head, commit, command.letters) if commit.handled else []
         head.failures = commit.failures
         head.attempt = commit.attempt
@@ -331,7 +332,8 @@ class Keys:
         has_mail = head.waiting > 0
         if has_mail and self._clock.format >= FORMAT_14 and (begins_wait or (waiting is not None and commit.ending != "retry")):
             head.waited_until = self._clock.time
-        self._note_lingering(commit, is_lingering=waiting is not None and (waiting.is_final or not waiting.ids))
+        if waiting is not None or self.grants.lingering:
+            self._note_lingering(commit, is_lingering=waiting is not None and (waiting.is_final or not waiting.ids))
         # An empty mailbox ends the grant too, because the key's head may then be removed, and a grant must not outlast it.
         if commit.ending or not has_mail:
             self._end(worker, head, commit, is_away=waiting is not None)
@@ -387,7 +389,8 @@ class Keys:
         head.attempt = None
         head.declined = []
         head.failed_on = ()
-        self.rows.set_error(head, "")
+        if head.error:
+            self.rows.set_error(head, "")
 
     def _end(self, worker: Worker, head: Head, commit: KeyCommit, is_away: bool) -> None:
         rows = self.rows
