@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -42,3 +44,27 @@ def test_an_action_follows_the_outermost_release():
         events.append(pool.submit(mutex.try_acquire).result(TIMEOUT))
     mutex.after_release(lambda: events.append("at once"))
     assert events == [False, "action", "at once"]
+
+
+INTERRUPTED = """
+from gevent import monkey
+monkey.patch_all()
+import gevent
+from coterie.actors.runtime.mutex import Mutex
+
+def enter():
+    with mutex:
+        return "entered"
+
+mutex = Mutex()
+with mutex:
+    first, second = gevent.spawn(enter), gevent.spawn(enter)
+    gevent.idle()
+    first.kill(block=False)  # The kill arrives after the release has chosen this greenlet.
+print(second.get())
+"""
+
+
+def test_a_waiter_that_is_interrupted_as_it_wakes_passes_its_turn_on():
+    ended = subprocess.run([sys.executable, "-c", INTERRUPTED], capture_output=True, text=True, timeout=TIMEOUT, check=False)
+    assert (ended.stdout, ended.returncode) == ("entered\n", 0), ended.stderr

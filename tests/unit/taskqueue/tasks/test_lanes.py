@@ -5,8 +5,9 @@ import pytest
 
 from coterie.actors.runtime import LightFuture, presence
 from coterie.sdk.calls.core import Ending, TaskOptions
+from coterie.sdk.calls.run import Run
 from coterie.state.messages import TaskChanges
-from coterie.state.tasks.commands import Assignment, EndAttempt, NoteAttempt, Outcome, Progress, TaskRecord
+from coterie.state.tasks.commands import THREADS, Assignment, EndAttempt, NoteAttempt, Outcome, Progress, TaskRecord
 from tests.support.cores.task_process import Upgraded
 
 SUCCESS = Ending(Outcome.SUCCEEDED)
@@ -19,8 +20,8 @@ class Quick(Upgraded):
         lanes: Those that have got a thread, in order.
     """
 
-    def __init__(self, concurrency=4):
-        super().__init__(TaskOptions("task", concurrency))
+    def __init__(self, concurrency=4, pools=()):
+        super().__init__(TaskOptions("task", concurrency, shared=bool(pools)), pools=pools)
         for number in range(32):
             self.give(f"early{number}")
             self.finish(self.begun[-1])
@@ -146,6 +147,43 @@ def test_the_progress_of_a_long_task_closes_no_lane_beside_it():
     process.send("abc")
     process.runs.progress(process.lanes[0].first, Progress(1, 2))
     assert process.perform(process.lanes[1]).task.id == "b"
+
+
+def test_a_follower_that_waits_for_a_task_frees_its_share_of_the_threads():
+    process = Quick(pools=[(THREADS, 1)])
+    process.send("abc")
+    process.runs.waits(process.perform(process.lanes[0]), "other")
+    process.run(0.0)
+    assert process.firsts == ["a", "c"]
+
+
+def test_a_follower_shares_the_blame_for_a_freeze_with_a_task_that_times_out():
+    process = Quick()
+    process.give("timed", timeout=1.0)
+    process.send("abc")
+    process.perform(process.lanes[1])
+    process.run(0.005)
+    process.drain(process.lanes[2])
+    process.run(2.0)
+    assert process.reported["timed"] == Outcome.THAWED.cause
+
+
+def test_a_cancel_reaches_a_follower_whose_call_is_not_prepared_yet(process):
+    follower = process.lanes[0].current
+    process.send("b", cancelled=True)
+    run = Run("b", 1, follower.token, follower, lambda item: True)
+    follower.show_in(run)
+    cancels = []
+    run._began_async(lambda: cancels.append("b"))
+    assert (bool(run.stopping), cancels) == (True, ["b"])
+
+
+def test_a_task_that_needs_a_new_lease_asks_for_it_before_it_joins_a_lane():
+    process = Quick()
+    process.send("a")
+    process.drain(process.lanes[0])
+    process.send("bc")  # A token that is not the newest may belong to an attempt that has ended.
+    assert process.firsts == ["a", "b", "c"]
 
 
 def test_a_follower_that_had_a_slot_leaves_proof_only_when_it_is_called(tmp_path):
