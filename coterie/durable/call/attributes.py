@@ -18,6 +18,8 @@ from coterie.sdk.payloads.shapes import has_fields, keys_of
 
 FREE_NAMES: Final = frozenset({"state", "record", "token"})  # The engine assigns these attributes during a call.
 _CREATED: Final = "_coterie_created"  # This attribute of an instance has the names of the attributes that its messages have created.
+# Coterie gives these attributes to the instance of a key.
+_GIVEN: Final = FREE_NAMES | {"actor_inbox", "node", "timers", "key", _CREATED}
 _REMEDY: Final = "keep the value in self.state, or begin its name with _ if it may be lost"
 
 
@@ -52,6 +54,11 @@ def drop_created(actor: object) -> None:
     attributes = vars(actor)
     for name in tuple(attributes.get(_CREATED, ())):
         attributes.pop(name, None)
+
+
+def has_own_attributes(actor: object) -> bool:
+    """Return whether the application keeps something in a key's instance."""
+    return not _GIVEN.issuperset(vars(actor))
 
 
 def check_missing(actor: object, name: str) -> None:

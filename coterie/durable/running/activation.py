@@ -13,6 +13,7 @@ import pykka
 
 from coterie.actors.errors import InvalidRequest, describe
 from coterie.actors.runtime import LightFuture
+from coterie.durable.call.attributes import has_own_attributes
 from coterie.durable.call.call_rows import CallRows
 from coterie.durable.encoding.outputs import Sent
 from coterie.durable.encoding.state import NoFirstState
@@ -48,6 +49,11 @@ class Activation(Performer):
         """Return whether its instance has exactly this stored state."""
         turn = self._turn
         return self._instance is not None and turn.confirmed and turn.version == version and turn.ending != "delete"
+
+    @property
+    def has_own_attributes(self) -> bool:
+        """Whether its instance has more than a new one would, such as a cached client."""
+        return self._instance is not None and has_own_attributes(self._instance.actor)
 
     def begin(self, turn: KeyTurn) -> None:
         if self._instance is not None and not self.has_state(turn.version):

@@ -228,7 +228,7 @@ class KeyRunner(Tenure):
             # instance is stopped directly: `_evict` would scan all instances again for each call that ends.
             turn.shed()
             self._stop([self._kept.pop(turn.key).activation])
-        elif (state_bytes := turn.shed()) or self._has_set_up:
+        elif (state_bytes := turn.shed()) or self._has_set_up or self._kept[turn.key].activation.has_own_attributes:
             kept = self._kept[turn.key]
             kept.weight = 1 + state_bytes // STATE_PER_INSTANCE
             self._weight += kept.weight

@@ -9,6 +9,7 @@ import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import cached_property
 from uuid import uuid4
 
 import pytest
@@ -248,6 +249,29 @@ def test_an_idle_instance_counts_the_state_that_its_first_message_has_stored(clu
     for key in "abc":
         cluster.actor_named("large", Hooked, key=key).ask(Hooked.add, "x" * 100_000)
     eventually(lambda: stopped == ["a", "b"])
+
+
+@pytest.mark.parametrize("base", [ClusterActor, AsyncClusterActor])
+def test_a_key_without_a_state_keeps_its_instance_only_if_that_has_an_attribute(cluster, run, base):
+    instances = []
+
+    class Gateway(base[Basket]):
+        @cached_property
+        def client(self) -> str:
+            return uuid4().hex
+
+        def use(self, connects: bool) -> tuple[int, str]:
+            instances.append(self)
+            return self.token, self.client if connects else ""
+
+    name = f"gateways-{base.__name__}"
+    run(Gateway, name, each="key")
+    for connects in (True, False):
+        instances.clear()
+        gateway = cluster.actor_named(name, Gateway, key=str(connects))
+        token, client = gateway.ask(Gateway.use, connects)
+        eventually(lambda: gateway.ask(Gateway.use, connects)[0] > token)  # noqa: B023 - The key has got a new grant.
+        assert (instances[-1] is instances[0], gateway.ask(Gateway.use, connects)[1]) == (connects, client)
 
 
 def test_an_idle_instance_keeps_no_messages(cluster, run):
