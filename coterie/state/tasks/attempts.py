@@ -310,6 +310,7 @@ class RunningAttempt:
     def _take_back(self, pause: int = 0) -> None:
         """Undo an attempt whose function was certainly not called."""
         self._queue.totals["returned"] += 1
+        self._store.returned.add(self._task.name)
         self._task = replace(self._task, attempt=self._task.attempt - 1, run=None)
         if self._run.cancelled:
             self._end()

@@ -69,6 +69,7 @@ class TaskBase(abc.ABC, Generic[Q]):
         self.settles_at = 0  # 0: no process is new. `UNTIMED`: the leader must still set it
         self.queues: dict[str, Q] = {}
         self.stirred: dict[str, Q] = {}  # those in which a task may be able to start. In all others, none can
+        self.returned: set[str] = set()  # The current command has taken back an attempt of each of these names.
         self.pools: dict[tuple[str, str, str], Pool[Q]] = {}  # by node, process and name of the pool
         self.awaiting: dict[tuple[str, ProcessKey], Worker] = {}  # the workers that name `awaited` tasks, by name and process
         self.running: dict[str, TaskRecord] = {}

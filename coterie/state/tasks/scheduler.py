@@ -51,6 +51,7 @@ class Scheduler:
             for queue in queues:
                 self._reserve(queue)
         store.stirred = {}
+        store.returned.clear()
 
     def _start(self, queue: StoredQueue, tasks: Sequence[TaskRecord], worker: Worker, reserved: bool = False) -> None:
         store = self._store
@@ -145,7 +146,8 @@ class Scheduler:
 
     def _give_shares(self, queue: StoredQueue) -> None:
         """Give quick tasks to as few processes as possible. See `Work.share`."""
-        if not _allows_reserves(queue):
+        # Returned tasks have probably waited behind slow ones. As a share, they would wait again in one process after the other.
+        if not _allows_reserves(queue) or queue.name in self._store.returned:
             return
         # The process with most tasks is awake. In a tie, the one that has got the latest task comes first.
         workers = [worker for worker in reversed(queue.workers.values()) if worker.share > 0 and worker.slots > 0]

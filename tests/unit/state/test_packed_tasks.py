@@ -221,6 +221,18 @@ def test_a_quick_process_gets_tasks_until_it_has_its_share():
     assert busy(node) == {"q": 20, "p": 4}
 
 
+def test_tasks_that_a_process_hands_back_go_to_all_free_slots_at_once():
+    node = Driven()
+    work(node, "p", "q", "r", "s", ahead=128, share=20)
+    send(node, tasks(8))
+    assert busy(node) == {"s": 8}
+    work(node, "s")
+    send(node, [ending(node, each.id, "stopped", cause="unstarted") for each in tasks(8)[2:]])
+    assert busy(node) == {"p": 2, "q": 2, "r": 2, "s": 2}
+    send(node, tasks(8, "later"))
+    assert sorted(busy(node).values()) == [2, 2, 2, 10]
+
+
 def test_a_process_that_is_late_gets_no_share():
     node = Driven()
     work(node, "p", "q", ahead=128, share=20)
