@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from coterie.durable.turns.asks import Cancelled, NodeWaitStart
+from coterie.durable.turns.asks import Cancelled
 from coterie.durable.turns.cursor import Cursor
 from coterie.durable.turns.surroundings import Surroundings
 from coterie.durable.turns.task_tries import TaskWaits
@@ -51,12 +51,8 @@ class OvertakenWaits(TaskWaits):
         return (each for each in held if not ((each in self._unwanted and _needs_retry(each)) or self._awaits_cancel(each)))
 
     def _awaits_cancel(self, wait: Tracked) -> bool:
-        """Return whether a wait has dropped its value for a cancel that a step holds.
-
-        It must not time out meanwhile.
-        """
-        has_dropped = isinstance(wait.start, NodeWaitStart) and bool(wait.start.wanted.dropped)
-        return has_dropped and self._cancelling is not None and self._around.unfit != "letter"
+        """Return whether a wait has dropped its value for a cancel that a step holds."""
+        return self._cancelling is not None and self._has_dropped_for_cancel(wait)
 
 
 def _needs_retry(wait: Tracked) -> bool:

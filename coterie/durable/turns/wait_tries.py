@@ -248,10 +248,17 @@ class RetriedWaits(LeavingWaits):
         for wait in list(self._open.values()) if self._must_cancel else ():
             self._review(wait)
 
+    def _has_dropped_for_cancel(self, wait: Tracked) -> bool:
+        """Return whether a wait has dropped an unfit value only to take a cancel.
+
+        It must not time out instead, even if that cancel lands on another wait too.
+        """
+        return isinstance(wait.start, NodeWaitStart) and bool(wait.start.wanted.dropped) and self._around.unfit != "letter"
+
     def _reason_to_end(self, wait: Tracked) -> MarkKind | None:
         if wait.is_over_limit:
             return MarkKind.EXHAUSTED
-        if self._is_cancelled and self._must_cancel:
+        if self._is_cancelled and (self._must_cancel or self._has_dropped_for_cancel(wait)):
             return MarkKind.CANCELLED
         has_used_attempts = wait.start.attempts is not None and wait.failures >= wait.start.attempts
         is_overdue = wait.give_up_at < math.inf and self._now() >= wait.give_up_at

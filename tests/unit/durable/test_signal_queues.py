@@ -89,3 +89,21 @@ def test_the_signals_of_an_actor_have_ids_too():
         booking.using(message_id="run").tell(Booking.run)
         assert actors.actor_named("agent", Agent).ask(Agent.move) == ["stored", "conflict", "stored"]
         assert booking.state() == [4, 5]
+
+
+def test_each_wait_whose_unfit_value_a_cancel_drops_is_cancelled(async_story):
+    async def decide(order):
+        await order.sleep("busy", "1m")
+        waits = [order.wait_for(name, int, timeout="1h") for name in ("price", "days")]
+        results = await asyncio.gather(*waits, return_exceptions=True)
+        await order.step(" ".join(type(each).__name__ for each in results))
+
+    helper = async_story.start(decide)
+    async_story.place()
+    for name in ("price", "days"):
+        async_story.signal(name, "text")
+    with pytest.raises(UndecodablePayload):
+        helper.advance("2m")
+    with pytest.raises(UndecodablePayload, match="has dropped a value"):
+        async_story.cancel()
+    assert async_story.done == ["CallCancelled CallCancelled"]
