@@ -13,6 +13,7 @@ from coterie.actors.runtime.durations import seconds
 
 DEFAULT_QUEUE: Final = "default"
 MAX_QUEUE: Final = 200  # The name of a queue has at most this many bytes.
+MAX_SECONDS: Final = 1e16  # A command holds milliseconds in 64 bits, so it has no room for a much longer time.
 _PERIODS: Final = {"s": 1, "m": 60, "h": 3600, "d": 86_400}  # A rate counts in one of these periods, which are in seconds.
 
 
@@ -22,6 +23,13 @@ def queue_name(value: object) -> str:
     if not isinstance(name, str) or not name.isprintable() or items(name) != [name] or len(name.encode()) > MAX_QUEUE:
         raise ValueError(f"give a name of 1 to {MAX_QUEUE} bytes without spaces, commas and semicolons")
     return name
+
+
+def storable_seconds(value: object) -> float:
+    """Convert a duration that a command holds as milliseconds. Raises ValueError."""
+    if (number := seconds(value)) > MAX_SECONDS:
+        raise ValueError(f"give at most {MAX_SECONDS:g} seconds")
+    return number
 
 
 def _interval_of(rate: object) -> int:
@@ -49,7 +57,7 @@ def option_values(name: str, given: Mapping[str, object]) -> dict[str, Any]:
             elif option in ("queue", "process"):
                 values[option] = queue_name(value) if option == "queue" else switch(value)
             elif least is None:
-                values[option] = seconds(value)
+                values[option] = storable_seconds(value) if option == "keep" else seconds(value)
                 if option == "timeout" and not values[option]:
                     raise ValueError("give a time above zero, or None for no limit")
             elif isinstance(value, int) and not isinstance(value, bool) and least <= value <= 1_000_000:

@@ -17,6 +17,7 @@ from coterie.state.commands import NOTHING
 from coterie.state.tasks.commands import EndAttempt, NoteAttempt, Outcome
 from coterie.taskqueue.tasks.attempts import Attempt
 from coterie.taskqueue.tasks.intake import Intake
+from coterie.taskqueue.tasks.options import MAX_SECONDS
 from coterie.taskqueue.tasks.slots import RETRY_PAUSE
 
 GATHER: Final = 0.002  # The report of an attempt waits this many seconds for other attempts that may end soon.
@@ -120,7 +121,7 @@ class Reports:
             else:
                 until = now + GATHER if any_queued else self._young_until if self._young else now
             self._gather_until = min(until, self._gather_until)
-            due = time if outcome is Outcome.SUCCEEDED else time + int(self._pause(attempt, ending) * 1000)
+            due = time if outcome is Outcome.SUCCEEDED else time + int(min(self._pause(attempt, ending), MAX_SECONDS) * 1000)
             self._send(EndAttempt(attempt.task.id, attempt.token, outcome.ending, ending.data, ending.error, due, time, outcome.cause), now)
 
     def _pause(self, attempt: Attempt, ending: Ending) -> float:

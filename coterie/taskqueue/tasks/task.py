@@ -40,7 +40,7 @@ from coterie.state.ownership import Owned
 from coterie.state.tasks.commands import HOOK_PREFIX, MAX_HOOKS, MAX_PRIORITY, MAX_SHORT, Enqueue, TaskRecord, Work
 from coterie.taskqueue.tasks import deferred, duplicates, eager_mode, task_spans, waits
 from coterie.taskqueue.tasks.deferred import Deferred, adefer, defer, refusal
-from coterie.taskqueue.tasks.options import DEFAULT_QUEUE, option_values
+from coterie.taskqueue.tasks.options import DEFAULT_QUEUE, option_values, storable_seconds
 from coterie.taskqueue.tasks.task_codec import TaskCodec
 from coterie.taskqueue.tasks.task_results import TaskResult
 
@@ -270,7 +270,8 @@ class Task[**P, R, T]:
 
     def _seconds(self, option: str, value: Duration, may_be_zero: bool = False) -> float:
         try:
-            if not (found := seconds(value)) and not may_be_zero:
+            found = seconds(value) if option == "timeout" else storable_seconds(value)
+            if not found and not may_be_zero:
                 raise ValueError("give a time above zero")
         except ValueError as error:
             raise InvalidRequest(f"task {self.name!r}: {option}={value!r}: {error}") from None
