@@ -53,6 +53,7 @@ class Cursor:
         is_paced: Whether this attempt lets the stored waits last as long as they did. A quick replay shifts the method's timers against its
             sleeps, so even unchanged code can leave its path. After a departure, paced and quick attempts therefore take turns.
         has_starved: Whether the delay of an adopted step may have used up the timeout of another wait.
+        owes_cancel: Whether an earlier attempt has stored a cancel that the method has yet to get again.
         departure: How this attempt has left the path, once it has.
     """
 
@@ -80,6 +81,7 @@ class Cursor:
         for place, event in enumerate(self.path.events):
             self._read(place, event)
         self._unasked = set(self._beginnings)
+        self.owes_cancel = self.path.is_requested and MarkKind.CANCELLED in map(self.failure_of, self._beginnings)
         # The places of the events that must still happen. An end joins them once the method has asked for its wait.
         self._pending = {place for wait, place in self._beginnings.items() if wait not in self._waived}
         self._owed = len(self._pending)

@@ -209,7 +209,7 @@ class Waits(OvertakenWaits):
             self._open_asks[start.entry_id] = self._open_asks.get(start.entry_id, 0) + 1
             self._is_noted &= start.timeout is None
         if isinstance(start, NodeWaitStart):  # A cancel lands only on a wait without an outcome.
-            start.drops_unfit = self._around.unfit == "letter" or self._must_cancel
+            start.drops_unfit = self._around.unfit == "letter" or self._must_cancel or (is_known and self._cursor.owes_cancel)
         if isinstance(start, StepStart) and start.inputs:
             wait.digests = self._inputs.take(wait.id, start.name, start.inputs)
         if is_known:
@@ -522,6 +522,8 @@ class Waits(OvertakenWaits):
     def _close(self, wait: Tracked) -> None:
         self._move(wait, TrackedPhase.ENDED)
         self._recorder.gate.note_ended(wait)
+        if self._cursor.owes_cancel and self._cursor.failure_of(wait.id) is MarkKind.CANCELLED:
+            self._cursor.owes_cancel = False
         self._limited.pop(wait, None)
         if wait.error is not None and not self._in[TrackedPhase.PAUSED]:
             self.failing_since = math.inf

@@ -107,3 +107,27 @@ def test_each_wait_whose_unfit_value_a_cancel_drops_is_cancelled(async_story):
     with pytest.raises(UndecodablePayload, match="has dropped a value"):
         async_story.cancel()
     assert async_story.done == ["CallCancelled CallCancelled"]
+
+
+@pytest.mark.parametrize("unfit", ["price", "days"])
+def test_a_cancel_that_lands_on_another_wait_drops_an_unfit_value_in_each_replay(async_story, unfit):
+    async def decide(order):
+        await order.sleep("busy", "1m")
+        waits = [order.wait_for(name, int, timeout="1h") for name in ("price", "days")]
+        results = await asyncio.gather(*waits, return_exceptions=True)
+        await order.step(" ".join(type(each).__name__ for each in results))
+        await order.step(f"refund {await order.wait_for('refund', int, timeout='1h')}")
+
+    helper = async_story.start(decide)
+    async_story.place()
+    async_story.signal(unfit, "text")
+    with pytest.raises(UndecodablePayload):
+        helper.advance("2m")
+    with pytest.raises(UndecodablePayload, match="has dropped a value"):
+        async_story.cancel()
+    assert async_story.done == ["CallCancelled CallCancelled"]
+    # The cancel is used up, so a later wait keeps an unfit value.
+    with pytest.raises(UndecodablePayload, match="send a value that fits"):
+        async_story.signal("refund", "text")
+    async_story.signal("refund", 5)
+    assert async_story.done == ["CallCancelled CallCancelled", "refund 5"]
