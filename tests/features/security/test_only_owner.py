@@ -10,7 +10,8 @@ import sys
 
 import pytest
 
-from coterie import Cluster, Unreachable
+from coterie import AccessDenied, Cluster, Unreachable
+from coterie.actors.management.access import Access
 from coterie.proto.direct_stream import Greeting
 from coterie.proto.raft_messages import Header, SnapshotRequest
 from coterie.transport import local_users
@@ -190,3 +191,8 @@ def test_a_server_on_another_machine_gets_nothing(second_address, monkeypatch):
         assert "set insecure_network" in local_users.server_refusal(address)
         with pytest.raises(OtherUser, match="set insecure_network"):
             dial(address, 60, owner_only=True)
+
+
+def test_a_grpc_caller_whose_connection_has_gone_is_refused():
+    with pytest.raises(AccessDenied):
+        Access(owner_only=True).check_grpc_user("unknown")
