@@ -624,6 +624,7 @@ class Waits(OvertakenWaits):
             self._cancelling = None
         self._due.pop(wait, None)
         wait.outcome = error
+        wait.interruption = None  # The method has met its own stop, even if a cancel was on its way to this wait.
         self._close(wait)
         self._withdraw(wait)
         resolve_wait(wait, error)

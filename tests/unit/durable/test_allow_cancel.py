@@ -119,3 +119,32 @@ def test_it_lifts_a_cancellation_that_has_not_yet_reached_its_task(async_story, 
     async_story.start(version)
     async_story.place()
     assert async_story.cancel() == answer
+
+
+@pytest.mark.parametrize("acts", ["allow", "notice allow"])
+@pytest.mark.parametrize("async_story", ["async keyed together"], indirect=True)
+def test_it_lifts_the_stop_of_a_step_that_a_cancel_was_interrupting(async_story, acts):
+    async def version(order):
+        is_stopped = asyncio.Event()
+
+        async def hang() -> None:
+            try:
+                await asyncio.Event().wait()
+            finally:
+                await is_stopped.wait()  # The method stops the step before it can raise `CallCancelled`.
+
+        slower = asyncio.create_task(order.node.step("slower", hang))
+        await order.step("quicker")
+        await order.node.actor_named("order", key="ada").cancel(message_id="1")
+        slower.cancel()
+        is_stopped.set()
+        for act in acts.split():
+            await perform(order, act)
+        try:
+            await order.wait_for("approval")
+        except CallCancelled:
+            await order.step("cancelled")
+
+    async_story.start(version)
+    async_story.place()
+    assert async_story.done == ["quicker", *acts.split()[:-1], "cancelled"]
