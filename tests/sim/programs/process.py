@@ -45,6 +45,7 @@ class Process:
         self.meter = SimpleNamespace(count=lambda *_: None)
         coroutines = SimpleNamespace(is_closing=lambda: False, current_task=lambda: None, call_begins=lambda: None)
         self.engine = SimpleNamespace(link=self, loop=SimpleNamespace(coroutines=lambda: coroutines), has_format_15=True)
+        self.get_link = lambda: self
         self.node = NAME
         self.ended: LightFuture[None] = LightFuture()
         ports = HolderPorts(self._loop.time, lambda read: world.node.read(read.op, read.data), self._when_done)
