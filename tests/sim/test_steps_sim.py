@@ -70,11 +70,13 @@ def pause_while_reading_a_requeue(seed):
     def pause_at_a_requeue(process, message, block=False):
         if paused or getattr(message, "op", "") != "adopted_journal" or not is_requeued(*msgspec.msgpack.decode(message.data)):
             return ask(process, message)
+        successor = next((each for each in world.processes() if each is not process), None)
+        if successor is None:  # The process would keep its locks, and the pause could outlast the grace of a stop.
+            return ask(process, message)
         paused.append(process)
         process.pause(10.0)
-        for other in [each for each in world.processes() if each is not process][:1]:
-            for lock in process.working:
-                other.command(BreakLock(lock.name))
+        for lock in process.working:
+            successor.command(BreakLock(lock.name))
         process.socket.after(0.0, lambda: late_read.set(pack(journal_now(*msgspec.msgpack.decode(message.data)))))
         world.operator.plan(11.0, lambda: None)  # so that the run outlasts the pause
         return late_read
@@ -87,7 +89,7 @@ def pause_while_reading_a_requeue(seed):
         return world.truth.state.actors.journals.page(Party(actor, key), topic, seq, world.wall())
 
     def observe(turn, identity, read):
-        if read is late_read:
+        if late_read.done and read.error is None and read.get() is late_read.get():
             found.append((turn.phase, identity.is_kept, decode_journal_page(read.get()).entries))
         take_journal(turn, identity, read)
 
