@@ -155,6 +155,7 @@ def _after_fork() -> None:
     """Mark all locks as lost in the child, because they belong to its parent."""
     for item in _items:
         item.why, item.lost = "this process was forked, and its parent holds the lock", threading.Event()
+        item.is_calm = False
         item.lost.set()
 
 
