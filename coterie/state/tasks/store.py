@@ -176,11 +176,12 @@ class TaskStore(TaskBase[StoredQueue]):
 
     def store_fresh(self) -> None:
         """Move the `fresh` tasks into their tables. Call it at the end of each command."""
-        for task in self.fresh.values():
-            queue = self.queues[task.name]
-            del queue.fresh[task.id]
-            self.records.add(queue.open_ready(task.priority, task.module), task)
-        self.fresh.clear()
+        tasks = list(self.fresh.values())
+        self.fresh.clear()  # This comes first, so that a failure below leaves nothing for the next command.
+        for task in tasks:
+            del self.queues[task.name].fresh[task.id]
+        for task in tasks:
+            self.records.add(self.queues[task.name].open_ready(task.priority, task.module), task)
 
     def add_due(self, task: TaskRecord, is_new: bool = False) -> None:
         """Let a task wait for a slot, behind the earlier tasks of its key.
