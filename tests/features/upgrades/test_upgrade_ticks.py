@@ -1,4 +1,7 @@
-"""After a restore, this version gives a tick the same ids as 0.8.0 did."""
+"""After a restore, this version gives a tick the same ids as earlier ones did.
+
+Before 0.9.0, the ids of a tick came from its arrival, which no restore repeats.
+"""
 
 import json
 import shutil
@@ -42,8 +45,9 @@ def ids_of_ticks(cluster: Cluster) -> list[str]:
     return [each for account in accounts(cluster) for kind in KINDS for each in account.state()[kind]]
 
 
-def test_a_restore_repeats_the_ids_of_an_earlier_worker(tmp_path: Path) -> None:
-    old = checkout(COMMITS["0.8.0"], tmp_path / "old")
+@pytest.mark.parametrize("version", ["0.9.0", "0.11.0"])
+def test_a_restore_repeats_the_ids_of_an_earlier_worker(tmp_path: Path, version: str) -> None:
+    old = checkout(COMMITS[version], tmp_path / "old")
     shutil.copy(make_data_dir_timers.__file__, old / "tools")
     settings = ANYWHERE | {"node_id": "n1", "data_dir": str(tmp_path / "data"), "bootstrap": True, "request_timeout": 30}
     with running(old, sys.executable, "-c", WORKER, json.dumps(settings), PYTHONPATH=str(old)) as worker:
