@@ -6,7 +6,7 @@ import pytest
 from coterie.testing import LocalActors, in_memory
 
 from . import bank, courier, manager
-from .app import Balance, Extension, Order, Payment, Progress, cluster
+from .app import Balance, Extension, Order, Payment, Progress, Status, cluster
 
 
 @pytest.fixture
@@ -19,10 +19,10 @@ def place(actors: LocalActors, article: str = "book", cents: int = 1200, message
     actors.actor_named("order", Order, key=7).using(message_id=message_id).tell(Order.place, article, cents, patience=3600.0)
 
 
-def check(actors: LocalActors, status: str, balance: Balance) -> None:
+def check(actors: LocalActors, status: Status, balance: Balance) -> None:
     assert actors.published == [("outcomes", {"7": status})]
     assert actors.actor_named("payment", Payment, key=7).state() == balance
-    assert actors.actor_named("order", Order, key=7).shown(Progress).status == status
+    assert actors.actor_named("order", Order, key=7).shown(Progress) == Progress(status)
 
 
 def test_an_order_is_charged_once_and_shipped(actors: LocalActors) -> None:
@@ -58,7 +58,7 @@ def test_a_cancelled_order_is_refunded_through_a_takeover(actors: LocalActors) -
 
 
 @pytest.mark.parametrize(("approved", "status", "refunded"), [(True, "shipped", 0), (False, "refunded", 90_000)])
-def test_a_large_order_waits_for_the_manager(actors: LocalActors, approved: bool, status: str, refunded: int) -> None:
+def test_a_large_order_waits_for_the_manager(actors: LocalActors, approved: bool, status: Status, refunded: int) -> None:
     order = actors.actor_named("order", Order, key=7).using(message_id="place")
     place(actors, "ring", 90_000)
     actors.advance("2d")
