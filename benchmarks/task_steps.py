@@ -12,6 +12,7 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
 from coterie import Cluster, ClusterActor
+from coterie.durable.running.key_places import IDLE_TIME
 from coterie.testing import in_memory
 
 LIMIT = 5
@@ -45,7 +46,7 @@ def _add_calls(keys: range) -> None:
         list(senders.map(lambda key: cluster.actor_named("payout", Payout, key=key).tell(Payout.run), keys))
     while len(_stopped) < keys.stop:
         time.sleep(0.1)
-    time.sleep(1)  # The threads of the instances end meanwhile.
+    time.sleep(2 * IDLE_TIME)  # The idle threads of the keys end meanwhile.
     print(f"{keys.stop:,} calls wait: {len(_started) - len(_stopped)} instances, {threading.active_count()} threads", flush=True)
 
 
