@@ -39,13 +39,17 @@ async def finish(call: ActorCall, result: object) -> object:
             call.unawaited.check(has_raised=True)
         if call.branches is not None and not call.branches.has_tasks:  # Python would warn of the waits that the error has skipped.
             call.unawaited.close()
-        has_open_task = call.branches is not None and any(map(is_task, list(call.branches.waiting.values())))
-        if (call.has_stopped_task or has_open_task) and is_deliberate(error):
+        if _may_run_task(call) and is_deliberate(error):
             await _await_stopped_tasks(call)
         raise
     call.unawaited.note_result(result)
     if call.branches is not None and call.branches.has_tasks:
-        await _join(call.branches)
+        try:
+            await _join(call.branches)
+        except CallCancelled:  # A cancel has reached one branch after the return, but the task of another branch may still run.
+            if _may_run_task(call):
+                await _await_stopped_tasks(call)
+            raise
     if not call.unawaited.is_empty:
         if call.unawaited.find(has_raised=False):
             await _settle()
@@ -53,6 +57,12 @@ async def finish(call: ActorCall, result: object) -> object:
     if call.has_stopped_task:
         await _await_stopped_tasks(call)
     return result
+
+
+def _may_run_task(call: ActorCall) -> bool:
+    """Return whether the task of an open or a stopped step may still run."""
+    has_open_task = call.branches is not None and any(map(is_task, list(call.branches.waiting.values())))
+    return call.has_stopped_task or has_open_task
 
 
 async def _await_stopped_tasks(call: ActorCall) -> None:

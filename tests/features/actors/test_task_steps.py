@@ -540,3 +540,32 @@ def test_an_uncaught_error_answers_only_after_the_run_of_another_branch(node):
     with pytest.raises(HandlerFailed):
         answer.get(timeout=TIMEOUT)
     assert bank.log == ["pay ada"]
+
+
+@pytest.mark.parametrize("leaves", [False, True])
+@pytest.mark.parametrize("first", ["sleep", "step"])
+def test_a_cancel_after_the_return_answers_only_after_the_run_of_another_branch(node, first, leaves):
+    world = World(node, is_async=True)
+    bank = Bank(world)
+    branches = []
+
+    async def hang() -> None:
+        await asyncio.Event().wait()
+
+    async def story(call):
+        branches.append(asyncio.create_task(call.node.sleep("nap", "1h") if first == "sleep" else call.node.step("hang", hang)))
+        branches.append(asyncio.create_task(call.node.step("pay", bank.pay, "ada")))
+        await call.step("accept")
+
+    world.start(story)
+    answer = world.submit()
+    eventually(lambda: "ada" in bank.runs and world.done)
+    assert world.address().cancel(message_id="ada") == "requested"
+    bank.wait_until_stopping("ada")
+    if leaves:
+        world.wait_until_left()
+    assert (world.status.waiting, world.status.dead_letters) == (1, 0)
+    bank.may_end.set()
+    with pytest.raises(CallCancelled):
+        answer.get(timeout=TIMEOUT)
+    assert bank.log == ["pay ada"]
