@@ -219,6 +219,11 @@ class ClassHost(HandlerActor):
         runner = self._runner
         return not self.registered.done or (isinstance(runner, NamedRunner) and runner.is_starting)
 
+    @property
+    def tenure(self) -> Tenure | None:
+        """Its current turn, or its worker of keys. Any thread may ask."""
+        return self._runner
+
     def _answer(self, error: BaseException | None = None) -> None:
         if not self.registered.done:
             self.registered.set(True) if error is None else self.registered.fail(error)

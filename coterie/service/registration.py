@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from coterie.actors.handler_messages import HandlerMessage
     from coterie.durable.host import ClassHost
     from coterie.durable.running.engine import Engine
+    from coterie.durable.running.tenure import Tenure
     from coterie.sdk.shared.keeper import Locks
     from coterie.topics.function import TopicFunction
     from coterie.topics.plain_actors import ActorFunction
@@ -200,6 +201,10 @@ class Registration:
     def starting_classes(self) -> set[str]:
         """Return the names of the actors that this process is still starting."""
         return {host.handler_name for host in self._all_hosts() if host.is_starting}
+
+    def tenures(self) -> list[Tenure]:
+        """Return the turns and the workers of keys that this process has."""
+        return [tenure for host in self._all_hosts() if (tenure := host.tenure) is not None]
 
     def _all_hosts(self) -> list[ClassHost]:
         return [host for same in tuple(self._hosts.values()) for host in same]

@@ -13,6 +13,7 @@ from contextvars import Context
 from functools import partial
 from typing import Any, Final, Protocol
 
+from coterie.actors.runtime import LightFuture
 from coterie.durable.call.loop_timeouts import UNDER_TIMEOUT, LoopTimeouts
 from coterie.durable.call.orphans import Orphans
 from coterie.durable.call.overtaking import Overtaking
@@ -210,6 +211,14 @@ class CallBranches:
     def inspect(self, period: int) -> None:
         self._soon(self._inspect, period)
 
+    def read_work(self) -> LightFuture[BranchWork]:
+        work: LightFuture[BranchWork] = LightFuture()
+        try:
+            self._loop.call_soon_threadsafe(self._after_handover, lambda: work.set(self.find_work()), context=Context())
+        except RuntimeError:  # The event loop is closed, so the call is about to end.
+            work.set(BranchWork.SOME)
+        return work
+
     def suspend_timeout(self, is_suspended: bool) -> None:
         if (call := self._call()) is not None and call.limit is not None:
             self._soon(self._suspend, is_suspended)
@@ -232,7 +241,10 @@ class CallBranches:
 
     def _inspect(self, call: Call, period: int) -> None:
         # The inspection waits for a hand-over, since the next one would follow much later.
-        self._after_passes(LEAD_PASSES if self._is_handing_over(self._find_tasks()) else 0, partial(self._report, call, period))
+        self._after_handover(partial(self._report, call, period))
+
+    def _after_handover(self, function: Callable[[], object]) -> None:
+        self._after_passes(LEAD_PASSES if self._is_handing_over(self._find_tasks()) else 0, function)
 
     def _report(self, call: Call, period: int) -> None:
         if call.is_open and call.report is not None:

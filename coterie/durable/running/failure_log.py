@@ -35,6 +35,8 @@ class FailureLog:
         # This set holds the (actor, key) of each error that the test's latest wait has raised. The next wait retries their messages.
         self.to_retry: set[tuple[str, str]] = set()
         self.last_letter = 0  # The test has seen the dead letters up to this id.
+        # The test can't tell whether these calls work or only wait. Each maps to the time of `monotonic` when it was first seen so.
+        self.doubted: dict[object, float] = {}
 
 
 class FailureLogs:

@@ -9,6 +9,8 @@ from typing import Final, Protocol
 from coterie.actors.errors import HandlerFailed, InvalidRequest, describe
 from coterie.actors.messages import Status
 from coterie.durable.running.failure_log import Failure, FailureLog, Place
+from coterie.durable.running.tenure import Tenure
+from coterie.durable.testing.staying import StayingCalls
 from coterie.proto.dead_letter import ANSWERED, PREFIX
 from coterie.proto.packing import pack
 from coterie.sdk.link import Link
@@ -35,6 +37,7 @@ SQLITE_IN_MEMORY: Final = (
 
 class Receivers(Protocol):
     def starting_classes(self) -> set[str]: ...
+    def tenures(self) -> list[Tenure]: ...
 
 
 class ActorClock(Protocol):
@@ -45,7 +48,7 @@ class ActorWaiter:
     """Serves one call of `wait_for_actors`, `fire_timers` or `advance`.
 
     Args:
-        receivers: Those of the running nodes. The cluster can't tell whether an `on_start` has ended.
+        receivers: Those of the running nodes. The cluster can't tell whether an `on_start` has ended, or a call has reacted to an outcome.
         logs: Those of all nodes. The first one remembers what the test has seen.
     """
 
@@ -64,7 +67,7 @@ class ActorWaiter:
         pause = POLL_INTERVAL
         self._retry_raised()
         while True:
-            work, left = self._find_work()
+            work, left = self._find_work(until)
             # Failures are collected after the read of pending work, since a call reports its error before its commit.
             self._take_failures()
             self._take_letters(work)
@@ -121,9 +124,10 @@ class ActorWaiter:
     def _timers(self, actor: str, key: str, name: str) -> list[PendingTimer]:
         return decode_timers(self._read("pending_timers", actor, key, name))
 
-    def _find_work(self) -> tuple[PendingWork, dict[str, str]]:
+    def _find_work(self, until: float) -> tuple[PendingWork, dict[str, str]]:
         """Return the facts, and a text for each actor that has work. "" is the outbox."""
         starting = self._starting()
+        calls = StayingCalls([tenure for each in self._receivers for tenure in each.tenures()], until)
         before = work = decode_work(self._read("pending_work"))
         counts: dict[str, int] | None = {}
         if any(actor.has_topics for actor in work.actors.values()):
@@ -135,6 +139,7 @@ class ActorWaiter:
         # If the two reads differ, work may have moved between a topic and a mailbox meanwhile, so the wait continues.
         if counts is None or work.unsent or work != before:
             left[""] = "messages between actors"
+        work = calls.add_to(work, self._seen.doubted)
         for name, actor in work.actors.items():
             if not actor.only_waits and (count := max(actor.messages, (counts or {}).get(name, 0))):
                 left[name] = f"{count} of {name!r}" + (" (it is paused; resume it)" if actor.is_paused else "")

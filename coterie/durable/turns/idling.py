@@ -112,6 +112,11 @@ class Idling:
             self._suspend_timeout(False)
 
     @property
+    def period(self) -> int | None:
+        """The number of the current period, or None while the call doesn't idle."""
+        return self._period if self._since < math.inf else None
+
+    @property
     def do_callees_wait(self) -> bool:
         return self._since < math.inf and self._rest is Rest.WAITING
 

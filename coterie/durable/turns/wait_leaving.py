@@ -8,10 +8,11 @@ from __future__ import annotations
 import math
 import weakref
 from itertools import chain, islice
-from typing import Final
+from typing import Final, NamedTuple
 
 from coterie.durable.turns.asks import (
     Asked,
+    Branches,
 )
 from coterie.durable.turns.cursor import Cursor
 from coterie.durable.turns.idling import STAY, Idling
@@ -28,6 +29,18 @@ from coterie.state.durable.paths import failure_id
 
 WAIT_BYTES: Final = 4096  # A wait takes about this much memory beside its data.
 NAMED_WAITS: Final = 64  # A call that lingers names this many open waits, since the cost of its note must not grow with their number.
+
+
+class IdleCall(NamedTuple):
+    """A call that has got all outcomes which its process has read, and has stored all it did.
+
+    If two of these are equal, no wait of the call has begun or changed between them.
+    """
+
+    period: int
+    waits: frozenset[bytes]  # The ids of its open asks and node waits.
+    branches: Branches | None  # The tasks of a coroutine may still work outside its waits.
+    has_threads: bool  # So may the threads of a plain method.
 
 
 class LeavingWaits(WaitTable):
@@ -60,6 +73,16 @@ class LeavingWaits(WaitTable):
         count = len(waits[TrackedPhase.ASKING]) + len(waits[TrackedPhase.WAITING])
         count += len(waits[TrackedPhase.PAUSED]) + len(waits[TrackedPhase.POSTPONED])
         return 0 < count == len(self._open) and not (self._running or self._released or self._is_ending) and self._cursor.is_done
+
+    @property
+    def idle_call(self) -> IdleCall | None:
+        """The facts for the helpers of tests, or None if the call certainly has work."""
+        is_showing = self._showing.is_due or self._showing.due_at < math.inf
+        if (period := self._idling.period) is None or is_showing or not (self.only_waits and self._turn.is_at_rest):
+            return None
+        awaited = chain(self._in[TrackedPhase.ASKING], self._in[TrackedPhase.WAITING])
+        has_threads = self.branches is None and (self._has_branches or any(each.start.is_aside for each in self.unfinished))
+        return IdleCall(period, frozenset(each.start.entry_id for each in awaited), self.branches, has_threads)
 
     def _prepare_waiting(self) -> Got:
         """Store what the next attempt must know, and name the outcomes that it lacks."""

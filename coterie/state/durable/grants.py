@@ -96,9 +96,6 @@ class Grants(dict[str, Grant]):
         is_newer: Callable[[Head], bool],
     ) -> None:
         super().__init__()
-        # For each granted key whose call lingers: the ids of the outcomes since it has said so, or None while it works again.
-        # This is not stored, so no rule may read it.
-        self.lingering: dict[str, set[bytes] | None] = {}
         self._is_awaited = is_awaited
         self._needs_format_11 = needs_format_11
         self._has_marks = has_marks
@@ -188,7 +185,6 @@ class Grants(dict[str, Grant]):
     def end(self, key: str) -> None:
         if (grant := self.pop(key, None)) is not None:
             del self.held[grant.lock][key]
-            self.lingering.pop(key, None)
 
     # -- placement. The caller saves each head that it passes in ----------------------------------------------------------------
 

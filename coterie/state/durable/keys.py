@@ -332,8 +332,6 @@ class Keys:
         has_mail = head.waiting > 0
         if has_mail and self._clock.format >= FORMAT_14 and (begins_wait or (waiting is not None and commit.ending != "retry")):
             head.waited_until = self._clock.time
-        if waiting is not None or self.grants.lingering:
-            self._note_lingering(commit, is_lingering=waiting is not None and (waiting.is_final or not waiting.ids))
         # An empty mailbox ends the grant too, because the key's head may then be removed, and a grant must not outlast it.
         if commit.ending or not has_mail:
             self._end(worker, head, commit, is_away=waiting is not None)
@@ -347,18 +345,11 @@ class Keys:
                 self._post.forget_asks(caller, handled[-1].message.seq if handled else 0, {})
             self._post.change_asks(caller, commit, command.letters)
         if waiting is not None and self._post.journals.has_outcome(caller, waiting):  # It has arrived while the call was leaving.
-            self._note_lingering(commit, is_lingering=False)
             self.wake(commit.key)
         # A message of this key was cancelled during the grant, so the cancel must not wait for the pause before a retry. Only this one
         # pause is skipped, since the next grant has no `cancelled_at`.
         if grant.cancelled_at:
             self._spare_pause(caller)
-
-    def _note_lingering(self, commit: KeyCommit, is_lingering: bool) -> None:
-        if commit.handled:
-            self.grants.lingering.pop(commit.key, None)
-        elif is_lingering or commit.key in self.grants.lingering:
-            self.grants.lingering[commit.key] = set() if is_lingering else None
 
     def _continue(self, head: Head, commit: KeyCommit, before: bytes) -> None:
         """Save a key that keeps its grant, unless its encoded head is as before."""
@@ -515,12 +506,6 @@ class Keys:
         self._unfile(head)
         self._release(head)
         return True
-
-    def take_outcome(self, key: str, entry_id: bytes) -> bool:
-        """Note that a call has a new outcome. Returns whether it had left its process."""
-        if (outcomes := self.grants.lingering.get(key)) is not None:
-            outcomes.add(entry_id)
-        return self.wake(key)
 
     def wake(self, key: str) -> bool:
         """Let a call that has left its process run again. Returns whether it had left."""

@@ -14,18 +14,24 @@ from typing import Final, NamedTuple
 import msgspec
 
 from coterie.state.durable.asks import Party
-from coterie.state.durable.journal_entries import journal_key
-from coterie.state.durable.journal_values import mark_of
+from coterie.state.durable.journal_values import EventKind
 from coterie.state.durable.messages import Identity
-from coterie.state.durable.paths import failure_id
 from coterie.state.durable.table import ActorTable
 from coterie.state.durable.timers import NEVER
 from coterie.state.durable.waiting_calls import WaitingCalls
+from coterie.state.positions import PREFIX
 
 QUERIES: Final = ("pending_work", "pending_timers")
 MAX_TIMERS: Final = 10_000  # An answer has at most this many timers plus one. The extra timer shows that the list is incomplete.
-REACTION: Final = 1.0  # A call that begins nothing within this many seconds after an outcome only waits again.
-ROUNDING: Final = 0.001  # The times of a journal's entries may be off by this many seconds.
+
+
+class StayingCall(NamedTuple):
+    """A call with open waits in a process. Only that process knows whether it also works."""
+
+    key: str
+    holder: int  # The token of the lock with which its process runs the actor.
+    turn: int  # The token of its turn.
+    waits: frozenset[bytes]  # The ids of its asks and node waits that have no outcome.
 
 
 class ActorWork(NamedTuple):
@@ -35,6 +41,7 @@ class ActorWork(NamedTuple):
     is_held_up: bool  # This is true if all the actor's messages wait for a retry, an operator or another actor.
     has_topics: bool
     only_waits: bool = False  # This is true if all the actor's messages sleep, wait for signals, or are behind a call that does so.
+    staying: tuple[StayingCall, ...] = ()  # With `only_waits`, these are the calls that have not left their processes.
 
 
 class PendingWork(NamedTuple):
@@ -75,38 +82,31 @@ def _work_of(table: ActorTable, name: str, wall: float) -> ActorWork:
         is_calling = any(key not in asking for held in keys.grants.held.values() for key in held)
         has_line = any(line != keys.rows.counters.parked for line in keys.rows.lines)
         could_go_on = keys.rows.lines or keys.rows.stuck or due or table.task_steps.has_work(name)
-        if keys.rows.mail and not could_go_on and all(_rests(table, Party(name, key), wall) for key in keys.grants):
-            return ActorWork(0, False, is_paused, True, False, only_waits=True)
+        if keys.rows.mail and not could_go_on and all(_only_waits(table, Party(name, key)) for key in keys.grants):
+            staying = tuple(_staying(table, Party(name, key), grant.lock) for key, grant in keys.grants.items())
+            return ActorWork(0, False, is_paused, True, False, only_waits=True, staying=staying)
         return ActorWork(len(keys.rows.mail) + due, False, is_paused, is_paused or not (is_calling or has_line or due), False)
     has_given_up = actor.condition in ("failed", "stopped")
     expects_turn = not actor.token or table.holder(name) is not None
     is_starting = expects_turn and not (is_paused or has_given_up or table.runs(actor))
     is_held_up = is_paused or has_given_up or actor.retry is not None or bool(asking)
-    if not due and _rests(table, Party(name, ""), wall) and not table.task_steps.has_work(name):
-        return ActorWork(0, is_starting, is_paused, True, bool(actor.topics), only_waits=True)
+    if not due and _only_waits(table, Party(name, "")) and not table.task_steps.has_work(name):
+        staying = (_staying(table, Party(name, ""), PREFIX + name),) if table.runs(actor) else ()
+        return ActorWork(0, is_starting, is_paused, True, bool(actor.topics), only_waits=True, staying=staying)
     return ActorWork(actor.received - actor.handled + due, is_starting, is_paused, is_held_up, bool(actor.topics))
 
 
-def _rests(table: ActorTable, party: Party, wall: float) -> bool:
-    """Return whether a call in a process only waits, and has taken all its outcomes."""
-    calls = WaitingCalls(table)
-    if not calls.only_waits(party):
-        return False
-    if (first := table.first_mail(party)) is not None and table.journals.is_cancel_pending(party, Identity.of(first)):
-        return False
-    if party.key and first is not None and party.key in (lingering := table.keyed[party.actor].grants.lingering):
-        # A call never reacts to the late outcome of a wait that it has stopped.
-        row = journal_key(party.key, *Identity.of(first)[:2])
-        outcomes = lingering[party.key]
-        return outcomes is not None and all(table.journals[party.actor].entries.get(row + failure_id(each)) for each in outcomes)
-    if (wait := next(table.waits.of(party), None)) is None:
-        return True
-    # One of several waits may have just ended. The call has then reacted once it has begun a further wait, or has had time for that.
-    # A mark with a size is an outcome too, such as that of a cancel.
-    entries = [each for each in calls.entries_beside(party, wait) if each.size or not mark_of(each)]
-    latest_outcome = max((each.since + each.took for each in entries if each.size), default=0.0)
-    latest_beginning = max((each.since for each in entries if not each.size), default=0.0)
-    return latest_outcome <= max(latest_beginning + ROUNDING, wall - REACTION)
+def _only_waits(table: ActorTable, party: Party) -> bool:
+    """Return whether a call has stored only waits, and has no cancel to take."""
+    first = table.first_mail(party)
+    is_cancelled = first is not None and table.journals.is_cancel_pending(party, Identity.of(first))
+    return not is_cancelled and WaitingCalls(table).only_waits(party)
+
+
+def _staying(table: ActorTable, party: Party, lock: str) -> StayingCall:
+    holder = table.locks.holder(lock)
+    waits = {each.id for each in table.waits.of(party, tuple(EventKind))} | {each.id for each in table.asks.edges(party)}
+    return StayingCall(party.key, 0 if holder is None else holder.token, table.token_of(party), frozenset(waits))
 
 
 def _timers(table: ActorTable, actor: str, key: str, name: str) -> Iterator[PendingTimer]:

@@ -577,7 +577,7 @@ class ActorTable(dict[str, ActorRecord]):
     def _wake(self, party: Party, entry_id: bytes) -> None:
         """Bring a new outcome to its call, whether that has stayed or has left."""
         self._changed(Settled(entry_id))
-        if self.format >= FORMAT_14 and (keys := self.keyed.get(party.actor)) is not None and keys.take_outcome(party.key, entry_id):
+        if self.format >= FORMAT_14 and (keys := self.keyed.get(party.actor)) is not None and keys.wake(party.key):
             self.stirred[party.actor] = None
 
     def hurry(self, party: Party) -> None:

@@ -51,7 +51,7 @@ class WaitingCalls:
             party = ask.callee
         return None
 
-    def entries_beside(self, party: Party, wait: OpenWait) -> Iterator[Entry]:
+    def _entries_beside(self, party: Party, wait: OpenWait) -> Iterator[Entry]:
         """Yield the entries of a wait's journal, unless they are too many."""
         journal = self._table.journals.find(party, wait.topic, wait.seq)
         if journal is not None and journal.count <= ENTRIES and self._work < WORK:
@@ -79,7 +79,7 @@ class WaitingCalls:
         return max(earlier, min(times, default=STILL_WAITS if is_waiting else 0.0))
 
     def _runs_step(self, party: Party, wait: OpenWait) -> bool:
-        entries = list(self.entries_beside(party, wait))
+        entries = list(self._entries_beside(party, wait))
         failed = {each.digest for each in entries if each.size and mark_of(each)}
         steps = (each for each in entries if each.callee is None and not mark_of(each) and not kind_of_wait(each))
         return any(not each.size and each.id not in failed for each in steps)

@@ -430,4 +430,5 @@ def test_a_call_that_lingers_does_not_rest_with_an_outcome_that_has_overtaken_it
         assert site.node.do(signal_for(Party("cart", "a"), ticket_of("cart", "m", "a"), "a", 1)).text == "stored"
     site.run(1)
     assert not turn.has_left
-    assert pending.answer(site.node.state.actors, "pending_work", b"", 0).actors["cart"].only_waits != has_outcome
+    (staying,) = pending.answer(site.node.state.actors, "pending_work", b"", 0).actors["cart"].staying
+    assert (turn.message_waits.idle_call.waits <= staying.waits) != has_outcome

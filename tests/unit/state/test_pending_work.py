@@ -5,10 +5,10 @@ import pytest
 from coterie.state.commands import Acquire, BreakLock
 from coterie.state.durable import pending
 from coterie.state.durable.commands import RegisterActor
-from coterie.state.durable.journal_values import Got, Mark, MarkKind, Notes
+from coterie.state.durable.journal_values import Mark, MarkKind, Notes
 from coterie.state.durable.messages import Ask, Output
 from coterie.state.durable.paths import failure_id
-from coterie.state.durable.pending import REACTION, ActorWork
+from coterie.state.durable.pending import ActorWork
 from coterie.state.durable.repairs import PauseActor, SkipMessage
 from coterie.state.durable.timers import NEVER
 from coterie.state.tables import text_key
@@ -28,7 +28,13 @@ def calls():
 
 
 def work_of(calls, party):
-    return calls.of_work("pending_work").actors[party.actor]
+    return calls.of_work("pending_work").actors[party.actor]._replace(staying=())
+
+
+def open_waits_of(calls, party):
+    (call,) = calls.of_work("pending_work").actors[party.actor].staying
+    assert (call.key, call.turn) == (party.key, calls.actors.token_of(party))
+    return call.waits
 
 
 @EITHER
@@ -99,47 +105,27 @@ def test_a_caller_only_waits_if_its_callee_does(calls):
     assert work_of(calls, TILL) == ONLY_WAITS
 
 
-@pytest.mark.parametrize("reaction", ["waits again", "does nothing"])
-def test_a_call_with_two_waits_has_time_to_react_to_the_first_outcome(calls, reaction):
-    calls.send(TILL)
-    calls.sleep(TILL, "long")
-    calls.sleep(TILL, "short", 5000)
+@EITHER
+def test_a_call_in_a_process_is_listed_with_the_waits_that_have_no_outcome(calls, party):
+    calls.send(party)
+    calls.sleep(party, "long")
+    long = open_waits_of(calls, party)
+    calls.sleep(party, "short", 5000)
+    assert open_waits_of(calls, party) > long
     calls.carts.fire(5000)
-    calls.pass_time(REACTION / 2)
-    assert work_of(calls, TILL) == BUSY
-    calls.sleep(TILL, "next") if reaction == "waits again" else calls.pass_time(REACTION / 2)
-    assert work_of(calls, TILL) == ONLY_WAITS
+    assert open_waits_of(calls, party) == long
 
 
-def linger(calls, party):
-    calls.commit(party, notes=Notes(waiting=Got(*calls.place(party), [], False)))
-
-
-def test_a_call_that_lingers_has_work_until_it_has_reacted_to_an_outcome(calls):
-    calls.send(ADA)
-    calls.sleep(ADA, "long")
-    calls.sleep(ADA, "short", 5000)
-    linger(calls, ADA)
-    assert work_of(calls, ADA) == ONLY_WAITS
-    calls.carts.fire(5000)
-    calls.pass_time(2 * REACTION)
-    assert work_of(calls, ADA) == BUSY
-    calls.use(ADA, "short")
-    linger(calls, ADA)
-    assert work_of(calls, ADA) == ONLY_WAITS
-
-
-def test_a_call_that_lingers_need_not_react_to_the_answer_that_it_has_given_up(calls):
+def test_an_ask_that_a_call_has_given_up_is_no_open_wait(calls):
     calls.send(ADA)
     calls.ask(ADA, TILL)
+    calls.sleep(TILL, "nap")
     ask_id = text_key(*TILL)
+    assert open_waits_of(calls, ADA) == {ask_id}
     mark = Mark(failure_id(ask_id), *calls.place(ADA), MarkKind.GAVE_UP, ask_id, outcome=Output("error", "", b""))
     calls.commit(ADA, notes=Notes(marks=[mark]), withdrawn=(ask_id,))
     calls.sleep(ADA, "nap")
-    linger(calls, ADA)
-    calls.reply(TILL)
-    assert calls.outcome(ADA, *TILL) == b"answer"
-    assert work_of(calls, ADA) == ONLY_WAITS
+    assert ask_id not in open_waits_of(calls, ADA)
 
 
 def test_the_outbox_and_the_latest_letter_are_counted(calls):
