@@ -57,6 +57,12 @@ class Booking(ClusterActor[None]):
         self._show("forgotten")
         self.delete_key()
 
+    def close(self) -> None:
+        self.delete_key()
+        self._show("closing")
+        self.node.sleep("notice", "1d")
+        self._show("closed")
+
     def show_in_step(self) -> None:
         self.node.step("inner", self._show, "inner")
 
@@ -162,6 +168,16 @@ def test_labels_find_keys_in_their_order_until_the_next_show_or_the_deletion(act
     assert list(actors.actor_keys("booking", labels=both)) == []
     assert (at(actors, "a").shown(int), at(actors, "c").shown(View)) == (2, None)
     assert list(actors.actor_keys("booking")) == ["a", "ab", "b"]
+
+
+def test_a_call_that_has_deleted_its_key_shows_its_progress_until_it_commits(actors):
+    booking = at(actors, "b1")
+    booking.tell(Booking.close)
+    assert (booking.shown(View), list(actors.actor_keys("booking", labels={"status": "closing"}))) == (View("closing"), ["b1"])
+    watch = booking.watch_shown(View)
+    assert list(watch) == [View("closing")]
+    actors.advance("1d")
+    assert (list(watch), list(actors.actor_keys("booking"))) == ([None], [])
 
 
 def test_none_shows_no_value_and_without_labels_leaves_nothing_stored(actors):
