@@ -5,10 +5,10 @@ Nobody stores its batches, and it withholds each wait that has no stored outcome
 
 from __future__ import annotations
 
-from coterie.durable.turns.asks import Answers
+from coterie.durable.turns.asks import Answers, Beginning, NodeWaitStart, SignalJudged, SignalUsed, WaitEvent
 from coterie.durable.turns.key_turn import KeyTurn
 from coterie.durable.turns.surroundings import Surroundings
-from coterie.state.durable.journal_values import InputChanges
+from coterie.state.durable.journal_values import SIGNAL_ID, InputChanges
 from coterie.state.durable.messages import Message
 from coterie.state.durable.replies import GrantedKey
 
@@ -38,6 +38,13 @@ class DryTurn(KeyTurn):
 
     def __init__(self, around: Surroundings, answers: Answers, stored: GrantedKey) -> None:
         super().__init__(around, answers, stored, _NoWorker())
+        self.checked_signals: set[tuple[str, str]] = set()  # The name and the id of each value that has fitted the type of its wait.
+
+    def note_event(self, wait: Beginning, event: WaitEvent) -> None:
+        if isinstance(event, SignalUsed) or (isinstance(event, SignalJudged) and not event.is_unfit):
+            assert isinstance(wait, NodeWaitStart)
+            self.checked_signals.add((wait.name, (wait.reply.get().headers or {}).get(SIGNAL_ID, "")))
+        super().note_event(wait, event)
 
     @property
     def is_closing(self) -> bool:

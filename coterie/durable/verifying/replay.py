@@ -50,6 +50,7 @@ class Result(NamedTuple):
     unchecked: str = ""  # The replay could not tell, for this reason.
     changes: InputChanges | None = None  # A worker would store these changed inputs, and replay the call after `pause` seconds.
     pause: float = 0.0
+    signals: frozenset[tuple[str, str]] = frozenset()  # See `DryTurn.checked_signals`.
 
 
 def refuse_request() -> Never:
@@ -171,7 +172,7 @@ class Replay(Performer):
     def end(self, result: Result) -> None:
         """Set the result, unless there is one. Any thread may call this."""
         with self._dry.mutex:
-            self._result = self._result or result
+            self._result = self._result or result._replace(signals=frozenset(self._turn.checked_signals))
             self._dry.mutex.notify_all()
 
     # -- the call ---------------------------------------------------------------------------------------------------------------

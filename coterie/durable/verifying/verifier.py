@@ -99,4 +99,8 @@ class Verifier:
             page.path.changes = result.changes
             time.sleep(result.pause)
             result = Replay(self._offer, self._definition, stored, read, loop).run(self._patience)
+        # Only the wait that gets a value knows its type, and the replay may have ended before that wait.
+        queued = [name for name, signal_id in details.signals if (name, signal_id) not in result.signals]
+        if queued and not (result.error or result.unchecked):
+            result = Result(unchecked=f"it has a value of the signal {queued[0]!r} that its replay has not used")
         return None if (result.error or result.unchecked) and self._details(call) is None else result

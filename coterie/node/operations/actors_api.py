@@ -102,7 +102,7 @@ def read_key(query: Document) -> StateRead:
 
 
 def key_document(answer: bytes) -> Document:
-    report, outcomes, has_more, activity, pages, _, waits, showing = decode_key_details(answer)
+    report, outcomes, has_more, activity, pages, _, waits, showing, _ = decode_key_details(answer)
     if report.refusal:
         raise refusal(report.refusal)
     summary = _summary(report) if report.head is not None else {"key": None, "waitsFor": _callees(report)}

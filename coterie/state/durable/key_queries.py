@@ -17,13 +17,13 @@ from coterie.state.durable.asks import Party
 from coterie.state.durable.grants import Grant
 from coterie.state.durable.history_tables import Draft
 from coterie.state.durable.history_waits import PastWaits
-from coterie.state.durable.journal_entries import Journal
+from coterie.state.durable.journal_entries import Journal, journal_key
 from coterie.state.durable.journal_values import kind_of_wait, mark_of
 from coterie.state.durable.key_tables import Head, row_key
 from coterie.state.durable.keys import Keys
 from coterie.state.durable.letters import place_of
 from coterie.state.durable.mailbox import PAGE_BYTES
-from coterie.state.durable.messages import OVERHEAD, UNTIL_RETRY, Message, size_of
+from coterie.state.durable.messages import OVERHEAD, UNTIL_RETRY, Identity, Message, size_of
 from coterie.state.durable.operations import progress_of_first
 from coterie.state.durable.replies import unknown_actor, wrong_address
 from coterie.state.durable.row_queries import PAGE_ROWS, RowPage, first_pages
@@ -114,6 +114,7 @@ class KeyDetails(NamedTuple):
     has_remains: bool = False  # This is true if the key still has deleted rows that await removal, or rows of an unfinished import.
     waits: tuple[ShownWait, ...] = ()
     shown: Shown | None = None
+    signals: tuple[tuple[str, str], ...] = ()  # The name and the id of each value that the first message has not taken, oldest first.
 
 
 class KeyPage(NamedTuple):
@@ -260,12 +261,20 @@ def _details(table: ActorTable, query: _KeyQuery) -> KeyDetails:
     )
     details = KeyDetails(report, sorted(found[:MAX_OUTCOMES], key=lambda each: each[:3]), len(found) > MAX_OUTCOMES, activity)
     details = details._replace(waits=tuple(some_waits(table, Party(query.name, query.key))), shown=table.shown[query.name].get(query.key))
+    details = details._replace(signals=_queued_signals(table, Party(query.name, query.key)))
     if not query.key:
         return details
     user = table.keyed[query.name].rows.user
     shelves = {} if report.head is None else report.head.shelves
     pages = first_pages(user, shelves, PAGE_ROWS if query.first_rows else LATEST_ROWS, reverse=not query.first_rows)
     return details._replace(rows=pages, has_remains=user.has_remains(query.key))
+
+
+def _queued_signals(table: ActorTable, party: Party) -> tuple[tuple[str, str], ...]:
+    if not table.signals[party.actor] or (first := table.first_mail(party)) is None:
+        return ()
+    signals = table.signals.of(party.actor, journal_key(party.key, *Identity.of(first)[:2]))
+    return tuple((each.name, each.id) for each in signals if each.fate in ("stored", "unfit"))
 
 
 def _first(messages: Iterator[Message]) -> tuple[Message, ...]:

@@ -8,7 +8,7 @@ import pytest
 
 from coterie.testing import LocalCluster, wait_for_actors
 from tests.support.processes.commands import clusterctl
-from tests.support.waiting import TIMEOUT
+from tests.support.waiting import TIMEOUT, eventually
 
 pytestmark = pytest.mark.ci
 
@@ -89,12 +89,23 @@ class Payout(ClusterActor[None]):
         self.node.sleep("rest", "1d")
 
 
+@cluster.actor(name="loan", each="key")
+class Loan(ClusterActor[None]):
+    def grant(self) -> None:
+        if self.key == "early":
+            self.node.sleep("cool off", "14d")
+        wants_number = self.key in (("early", "unfit") if IS_NEW else ("repaired",))
+        self.node.wait_for("approval", int if wants_number else str, timeout="30d")
+        self.node.sleep("term", "1d")
+
+
 @cluster.actor(name="till")
 class Till(ClusterActor[None]):
     def close(self) -> None:
         self.node.step(str(self.node.uuid("count")), work, "count")
         self.node.sleep("night", "8h")
 """
+LOANS = ["early", "fits", "repaired", "second", "unfit"]
 PASSING = ["same", "patched", "appended", "new_input"]
 STOPPING = {
     "raises": "KeyError",
@@ -131,6 +142,10 @@ class Shop:
         cluster.actor(name="payout", each="key")(old["Payout"])
         for key in ("same", "renamed"):
             cluster.actor_named("payout", old["Payout"], key=key).tell(old["Payout"].run)
+        cluster.actor(name="loan", each="key")(old["Loan"])
+        self.loans = {key: cluster.actor_named("loan", old["Loan"], key=key).using(message_id="grant") for key in LOANS}
+        for loan in self.loans.values():
+            loan.tell(old["Loan"].grant)
         wait_for_actors(cluster)
 
     def verify(self, *words, code):
@@ -178,6 +193,19 @@ def test_a_named_actor_that_would_continue_gives_the_exit_code_0(shop):
 
 def test_a_call_that_was_not_checked_gives_the_exit_code_2(shop):
     assert len(json.loads(shop.verify("order", "shop:cluster", "--key", "reads_map", code=2).stdout)["unchecked"]) == 1
+
+
+def test_a_call_with_a_signal_that_its_replay_does_not_reach_is_not_checked(shop):
+    shop.loans["repaired"].signal("approval", "yes")
+    eventually(lambda: [each.until for each in shop.loans["repaired"].waiting_for()] == [None])  # The old code is stuck on that value.
+    shop.cluster["n1"].actor_operator("loan").pause()  # So no worker takes the values.
+    for loan in shop.loans.values():
+        loan.signal("approval", "yes")
+    shop.loans["second"].signal("approval", "no", id="again")
+    report = json.loads(shop.verify("loan", "shop:cluster", code=1).stdout)
+    reason = "it has a value of the signal 'approval' that its replay has not used"
+    assert report["unchecked"] == [{"key": key, "method": "grant()", "reason": reason} for key in ("early", "second")]
+    assert (report["passed"], [each["key"] for each in report["stopped"]]) == (2, ["unfit"])
 
 
 def test_an_application_cannot_become_a_worker_during_its_import(shop):
