@@ -101,7 +101,8 @@ class Publisher(Client):
         self.history.end(operation, outcome, [result.seq, result.index] if outcome == "ok" else result)
 
     def data(self, operation: str) -> bytes:
-        return operation.encode() + b"|" + b"." * int(10 ** self.random.uniform(0, 3.5))
+        # A later process repeats an open append under its id, so the size depends only on the operation.
+        return operation.encode() + b"|" + b"." * int(10 ** random.Random(operation).uniform(0, 3.5))
 
 
 class Retrier(Publisher):
