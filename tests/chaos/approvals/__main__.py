@@ -5,6 +5,7 @@ Run it as root, with `python -m tests.chaos.approvals [--orders N] [--deploys N]
 `orders.check` has the rules. A violation ends the run with exit code 1 and keeps the logs.
 
 Three hosts have 1,750 orders, half of them async. A client approves, rejects and cancels them, some early, twice or too late.
+Some orders first get a value of the wrong type, and must be stuck until the approval replaces it.
 Before each rolling deploy, the campaign kills a worker, a host, or all hosts. 1,000 of the orders wait through all these faults.
 Each order must end once, and as the client has decided.
 """
@@ -17,6 +18,7 @@ import itertools
 import json
 import os
 import random
+import re
 import signal
 import subprocess
 import sys
@@ -26,6 +28,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from tests.chaos.approvals.orders import fate_of
 from tests.chaos.approvals.program import PLACED, RELEASED
 from tests.chaos.bank.stage import CLIENT, MACHINES, Bank
 from tests.chaos.ledger.stage import PATIENCE
@@ -33,9 +36,13 @@ from tests.chaos.network import Network
 from tests.chaos.remote import NODES
 from tests.chaos.tasks import Tell, run_and_report
 from tests.support import networks
+from tests.support.alarms import assert_replicas_agree
 from tests.support.waiting import eventually
 
 ROUND: Final = 20.0  # The client spreads its decisions over so many seconds for each deploy.
+UNFIT: Final = r"UndecodablePayload: the value of the signal 'approval' doesn't fit its type: .*\n"
+# A stuck order logs a warning with its key. Some of these warnings have a traceback.
+STUCK: Final = re.compile(rf"of the key '(\d+)' .*{UNFIT}(?: +Traceback.*\n(?: {{6}}.*\n)+ +[\w.]+{UNFIT})?")
 
 
 class Hosts(Bank):
@@ -51,6 +58,15 @@ class Hosts(Bank):
             return all((self.directory / f"{self.label(host)}.ready").exists() for host in NODES)
 
         eventually(is_ready, "all workers run", PATIENCE)
+
+    def check_logs(self) -> None:
+        """Allow no traceback but that of an order which has got a wrong value."""
+        assert_replicas_agree(self.directory)
+        for path in (*self.directory.glob("*.log"), *self.directory.glob("*/node.log")):
+            log = path.read_text(errors="replace")
+            for key in STUCK.findall(log):
+                assert fate_of(int(key)) == "approved after a wrong value", f"{path} says that the order {key} is stuck"
+            assert "Traceback" not in STUCK.sub("", log), f"{path} has a traceback"
 
 
 def run(count: int, deploys: int, seed: int, directory: Path, tell: Tell) -> Counter[str]:

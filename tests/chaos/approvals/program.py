@@ -69,14 +69,13 @@ class Shop:
         while not (await self._repeat(order.waiting_for) or (await self._repeat(order.state)).ends):
             await asyncio.sleep(LOOK)
 
-    async def _signal(self, number: int, value: object, answers: tuple[str, ...] = ("stored",)) -> str:
+    async def _signal(self, number: int, value: object, answers: tuple[str, ...] = ("stored",)) -> None:
         if value is True:
             record(str(self._directory), number, "decided")
         order = self._address(class_of(number), number)
         answer = await self._repeat(order.signal, "approval", value)
         # A repeat after a lost answer may find the message ended. The books show whether the signal has counted.
         assert answer in answers or (answer == "too_late" and (await self._repeat(order.state)).ends), f"the order {number}: {answer}"
-        return answer
 
     async def decide(self, number: int) -> None:
         if number % 5 == 0:  # The shop decides about a fifth of the orders during the faults, and about the others after them.
@@ -90,9 +89,10 @@ class Shop:
                 await self._signal(number, False, ("conflict", "too_late"))
             case "approved after a wrong value":
                 await self._signal(number, "yes, please")
-                # The order must first find out that the value doesn't fit.
-                while await self._signal(number, True, ("stored", "conflict")) == "conflict":
+                # The order must become stuck, so its wait loses its timeout.
+                while [wait.until for wait in await self._repeat(order.waiting_for)] != [None]:
                     await asyncio.sleep(LOOK)
+                await self._signal(number, True)
             case "rejected":
                 await self._signal(number, False)
             case "approved too late":
