@@ -20,7 +20,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from coterie import Cluster, Record, current_run
-from coterie.actors.errors import CoterieError, LockLost, LockTimeout
+from coterie.actors.errors import CoterieError, LockLost, LockTimeout, NoQuorum
 from coterie.maps import Put, Snapshot
 
 TTL: Final = 10.0  # the default
@@ -36,6 +36,7 @@ class Work:
         self.history = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
         self.counters, self.numbers = self.cluster.map("counters"), itertools.count(1)
         self.quiet = threading.Event()
+        self.has_sampled = False
 
         @self.cluster.task(retries=100, concurrency=2)
         def square(number: int, seconds: float) -> int:
@@ -96,7 +97,12 @@ class Work:
 
     def sample(self) -> None:
         view, now = self.counters.view, time.monotonic()
-        age = view.age  # before the revision, which can only grow
+        try:
+            age = view.age  # before the revision, which can only grow
+        except NoQuorum:  # The clients start together with the nodes, which may not have formed their cluster yet.
+            assert not self.has_sampled, "a view that had content raises NoQuorum"
+            return
+        self.has_sampled = True
         self.note("view", now, min(age, 1e9), view.revision)
 
     def report(self) -> None:
