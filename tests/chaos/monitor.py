@@ -25,10 +25,14 @@ def join_network(network: Machines) -> None:
         ip("link", "set", device, "up")
 
 
+def export_certificate(environment: Mapping[str, str], home: Path, *flags: str) -> None:
+    export = [sys.executable, "-m", "coterie", "tls", "export", str(home), *flags]
+    subprocess.run(export, env=environment, stdout=subprocess.DEVNULL, check=True)
+
+
 def prometheus_for(network: Machines, environment: Mapping[str, str], home: Path, rules: str) -> Prometheus:
     """Return a Prometheus for the hosts, and write its certificates to `home`."""
-    export = [sys.executable, "-m", "coterie", "tls", "export", str(home)]
-    subprocess.run(export, env=environment, stdout=subprocess.DEVNULL, check=True)
+    export_certificate(environment, home)
     tls = {"ca_file": "ca.pem", "cert_file": "client.pem", "key_file": "client-key.pem", "server_name": "localhost"}
     targets = [{"targets": [f"{network.addresses[host]}:{PORT}"], "labels": {"instance": host}} for host in NODES]
     return Prometheus(home, {"shop": {"scheme": "https", "tls_config": tls, "static_configs": targets}}, rules)

@@ -15,7 +15,7 @@ from typing import Any
 from tests.chaos.bad_deploy.customers import IS_BAD, Book, DeployedBugError
 from tests.chaos.bank.stage import CLIENT, MACHINES, Bank
 from tests.chaos.ledger.stage import PATIENCE
-from tests.chaos.monitor import PORT, join_network, prometheus_for
+from tests.chaos.monitor import PORT, export_certificate, join_network, prometheus_for
 from tests.chaos.network import Network
 from tests.chaos.remote import NODES
 from tests.support.alarms import assert_replicas_agree
@@ -37,8 +37,9 @@ class Service(Bank):
         self._ending = ending
         ending.callback(self.kill, NODES)
         join_network(self.network)
-        home = directory / "prometheus"
-        self.prometheus = ending.enter_context(prometheus_for(self.network, self.environment, home, rules).running())
+        self.prometheus = ending.enter_context(prometheus_for(self.network, self.environment, directory / "prometheus", rules).running())
+        home = directory / "operator"
+        export_certificate(self.environment, home, "--role", "operate")  # The role of Prometheus can't read letters.
         tls = ssl.create_default_context(cafile=home / "ca.pem")
         tls.check_hostname = False  # only the machines know each other's names
         tls.load_cert_chain(home / "client.pem", home / "client-key.pem")
