@@ -157,9 +157,11 @@ def test_an_interrupted_ask_goes_on_and_keeps_its_place(tmp_path: Path) -> None:
 
 
 HANDLER = """
-def run_handler(frame, event, _):
+def run_handler(frame, event, function):
     # Python can run a signal handler when a function begins, and when a built-in one has returned.
     global passed
+    if event == "c_return" and function.__name__ == "__enter__":  # Python runs no handler before the block has begun.
+        return
     if event in ("call", "c_return") and (passed := passed + 1) == place:
         try:
             inner.submit(Notes.add, "inner").get(timeout=10)
@@ -199,7 +201,7 @@ def goes_alone():
     sys.setprofile(lambda frame, *_: called.add(frame.f_code))
     ada.ask(Notes.add, "next")
     sys.setprofile(None)
-    return lone.attempt.__code__ in called
+    return direct_sends.attempt.__code__ in called
 
 place = passed = 0
 while passed >= place:
@@ -216,7 +218,7 @@ print(numbers == sorted(set(numbers)), numbers[-1] == place)
 
 @pytest.mark.long
 def test_asks_go_alone_again_wherever_ctrl_c_has_interrupted_one(tmp_path: Path) -> None:
-    imports = "import contextlib\nfrom coterie.durable.caller import lone\nfrom tests.support.waiting import eventually\n"
+    imports = "import contextlib\nfrom coterie.durable.caller import direct_sends\nfrom tests.support.waiting import eventually\n"
     assert lines_of(tmp_path, imports + CTRL_C) == ["True True"]
 
 
