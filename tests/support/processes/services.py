@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import mmap
 import os
 import shutil
 import signal
@@ -237,15 +236,24 @@ def clusterctl_run(directory: Path) -> Iterator[int]:
             program.terminate()
 
 
-def flip_stored(directory: Path, text: bytes) -> None:
-    """Flip a bit in each copy of `text` in a node's buffer, which may be open."""
-    with (directory / "buffer" / "data.mdb").open("r+b", buffering=0) as file:
+# A transaction that is under way has its own copies of pages, and its commit would undo a flip. So the program takes LMDB's write lock.
+_FLIP = """
+import mmap, sys
+import lmdb
 
-        def find() -> int:
-            with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
-                return data.find(text)
-
-        assert find() >= 0
-        while (at := find()) >= 0:  # each search starts anew, because a commit may have copied an intact page meanwhile
+buffer, text = sys.argv[1], sys.stdin.buffer.read()
+with lmdb.open(buffer, create=False, lib_version=0) as environment, open(f"{buffer}/data.mdb", "r+b", buffering=0) as file:
+    writing = environment.begin(write=True)
+    with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
+        assert data.find(text) >= 0, f"{buffer} lacks {text!r:.80}"
+        while (at := data.find(text)) >= 0:
             file.seek(at)
             file.write(bytes([text[0] ^ 1]))
+    writing.abort()
+"""
+
+
+def flip_stored(directory: Path, text: bytes) -> None:
+    """Flip a bit in each copy of `text` in a node's buffer, which may be open."""
+    # The node may run in this process, and LMDB lets a process open a file only once.
+    subprocess.run([sys.executable, "-c", _FLIP, directory / "buffer"], input=text, check=True)
