@@ -80,8 +80,9 @@ class Account(ClusterActor[Book]):
         cents = book.total
         self._pay(order, heir, cents)
         self.state = Book(book.entries)
+        entry = self._enter("close", order, -cents, *book.holds)
         self.delete_key()
-        return self._enter("close", order, -cents, *book.holds)
+        return entry
 
     def audit(self) -> int:
         """Return the cents by which its rows differ from its balance."""
