@@ -73,6 +73,11 @@ def current() -> Any:
     return sys.modules["greenlet"].getcurrent()
 
 
+def hub() -> Any:
+    """Return the greenlet that schedules the others in this thread."""
+    return sys.modules["gevent"].get_hub() if patcher() == "gevent" else sys.modules["eventlet.hubs"].get_hub().greenlet
+
+
 def kill(greenlet: Any, *error: BaseException) -> None:
     """Raise GreenletExit or `error` in a greenlet, when the current one next waits."""
     if patcher() == "gevent":

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import contextvars
+import inspect
 import json
 import time
 from collections.abc import Callable, Iterator
@@ -16,12 +17,13 @@ from typing import Any, Final, NamedTuple
 from msgspec.structs import replace
 
 from coterie.actors.errors import PayloadTooLarge, RejectRecord, Retry, meaning
-from coterie.actors.host_process import forks
+from coterie.actors.host_process import forks, green
 from coterie.actors.orm.databases import FreshConnections
 from coterie.cluster import Cluster
 from coterie.django import packages, reports, results
 from coterie.django.reports import Report
 from coterie.sdk.calls.core import TaskOptions
+from coterie.sdk.calls.green_loops import call_async
 from coterie.sdk.calls.hooks import Arguments
 from coterie.sdk.calls.run import Run, current_run
 from coterie.service.adapter import QueueAttempt, QueueTask
@@ -108,8 +110,10 @@ def _run(call: bytes) -> bytes:
     package = results.package_of(task)
     result = results.result_of(task, given, record, report)
     package.send("task_started", type(task.get_backend()), result)
+    # Django would run a coroutine on a loop that all greenlets see.
+    function = partial(call_async, task.acall) if inspect.iscoroutinefunction(task.func) and green.patcher() else task.call
     try:
-        value = task.call(*package.context(task, result), *result.args, **result.kwargs)
+        value = function(*package.context(task, result), *result.args, **result.kwargs)
     finally:
         with contextlib.suppress(TypeError, ValueError, PayloadTooLarge):  # `save_metadata` raises these
             report.metadata = stored_metadata(package, getattr(result, "metadata", {}))

@@ -65,9 +65,12 @@ def _on_own_loop(task: AnyTask) -> Callable[..., object]:
     with IMPORTING:
         import asyncio
 
+        from coterie.sdk.calls.green_loops import private_loop
+
     @wraps(task.defined)
     def run(*args: object, **kwargs: object) -> object:
-        return asyncio.run(task(*args, **kwargs))
+        with private_loop():
+            return asyncio.run(task(*args, **kwargs))
 
     return run
 

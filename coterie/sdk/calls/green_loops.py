@@ -1,8 +1,8 @@
-"""Hides coterie's event loop from other greenlets.
+"""Hides coterie's event loops from other greenlets.
 
 asyncio keeps the running loop for each thread, and greenlets share one. Django would take every view for a coroutine, and refuse its
-queries. So each switch to or from the loop's greenlet also switches the running loop, through greenlet's hook for tracing.
-The children of that greenlet see the loop too, because SQLAlchemy runs a part of a coroutine in one.
+queries. asyncio would not wake the loop for the result of `to_thread`, because that seems to come from the loop itself.
+So each switch to or from a loop's greenlet also switches the running loop, through greenlet's hook for tracing.
 """
 
 from __future__ import annotations
@@ -10,47 +10,58 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import Executor, Future
+from dataclasses import dataclass
 from typing import Any
 
-from coterie.actors.host_process import green
+from coterie.actors.host_process import forks, green
+
+
+@dataclass
+class _Scope:
+    """What asyncio shows to a group of greenlets, while none of them runs."""
+
+    loop: asyncio.AbstractEventLoop | None = None
+    task: asyncio.Task[object] | None = None  # This is the loop's current task, if that task blocked in the middle of a step.
 
 
 class _Tracer:
-    """Follows the switches between the hub and the current greenlet or its children."""
+    """Follows the switches between the greenlets of one thread."""
 
     def __init__(self, earlier: Callable[[str, tuple[object, object]], object] | None) -> None:
         self.earlier = earlier
-        self.owner: object = green.current()  # The owner is the greenlet that runs the loop. It becomes None once the loop has ended.
-        self._is_inside = False  # This is true while the owner or one of its children runs.
-        # While the owner and its children wait, this is their loop. While one of them runs, this is the loop that all other greenlets see.
-        self._hidden: asyncio.AbstractEventLoop | None = None
-        # This is the hidden loop's current task, if that task blocked in the middle of a step.
-        self._hidden_task: asyncio.Task[object] | None = None
+        self.private: dict[object, _Scope] = {}  # Each key is a greenlet that is inside `private_loop`.
+        self._hub = green.hub()
+        self._shared = _Scope()  # All other greenlets have this scope.
+        self._visible = self._shared
 
     def __call__(self, event: str, greenlets: tuple[object, object]) -> None:
-        if self._owns(greenlets[1]) != self._is_inside:
-            self.swap()
+        self.switch_to(greenlets[1])
         if self.earlier is not None:
             self.earlier(event, greenlets)
 
-    def _owns(self, greenlet: Any) -> bool:
+    def _scope_of(self, greenlet: Any) -> _Scope:
+        # A child shares its parent's scope, because SQLAlchemy runs a part of a coroutine in one.
         # A greenlet that gevent or eventlet spawns is a child of the hub, even if a coroutine asks for it.
-        while greenlet is not None and greenlet is not self.owner:
+        while greenlet is not None and greenlet is not self._hub:
+            if (scope := self.private.get(greenlet)) is not None:
+                return scope
             greenlet = greenlet.parent
-        return greenlet is not None
+        return self._shared
 
-    def swap(self) -> None:
-        self._is_inside = not self._is_inside
-        running = asyncio._get_running_loop()  # asyncio exports these functions for code that implements event loops.
-        task = None
-        if running is not None and (task := asyncio.current_task(running)) is not None:
-            asyncio._leave_task(running, task)
-        asyncio._set_running_loop(self._hidden)
-        if self._hidden is not None and self._hidden_task is not None:
-            asyncio._enter_task(self._hidden, self._hidden_task)
-        self._hidden_task = task
-        self._hidden = running
+    def switch_to(self, greenlet: object) -> None:
+        old = self._visible
+        new = self._visible = self._scope_of(greenlet)
+        if new is old:
+            return
+        old.loop = asyncio._get_running_loop()  # asyncio exports these functions for code that implements event loops.
+        old.task = None if old.loop is None else asyncio.current_task(old.loop)
+        if old.loop is not None and old.task is not None:
+            asyncio._leave_task(old.loop, old.task)
+        asyncio._set_running_loop(new.loop)
+        if new.loop is not None and new.task is not None:
+            asyncio._enter_task(new.loop, new.task)
 
 
 @contextlib.contextmanager
@@ -60,13 +71,53 @@ def private_loop() -> Iterator[None]:
         yield
         return
     greenlet = sys.modules["greenlet"]
-    tracer = _Tracer(greenlet.gettrace())
-    greenlet.settrace(tracer)
-    tracer.swap()
+    tracer = greenlet.gettrace()
+    if not isinstance(tracer, _Tracer):  # The blocks share a tracer, because they end in any order.
+        tracer = _Tracer(tracer)
+        greenlet.settrace(tracer)
+    owner = green.current()
+    outer = tracer.private.get(owner)
+    tracer.private[owner] = _Scope()
+    tracer.switch_to(owner)
     try:
         yield
     finally:
-        tracer.swap()
-        tracer.owner = None
-        if greenlet.gettrace() is tracer:  # Otherwise a tracer that was installed later still calls this tracer.
+        if outer is None:
+            del tracer.private[owner]
+        else:
+            tracer.private[owner] = outer
+        tracer.switch_to(green.current())
+        if not tracer.private and greenlet.gettrace() is tracer:  # A tracer that was installed later still calls this tracer.
             greenlet.settrace(tracer.earlier)
+
+
+class _LoopThreads(Executor):
+    """Runs each event loop of asgiref privately, in a new thread."""
+
+    def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        def run() -> None:
+            try:
+                with private_loop():
+                    result = function(*args, **kwargs)
+            except BaseException as error:  # noqa: BLE001 - The future passes the error to the caller.
+                future.set_exception(error)
+            else:
+                future.set_result(result)
+
+        future = Future[Any]()
+        forks.own_thread("coterie/async-to-sync", run).start()
+        return future
+
+
+def call_async[T](function: Callable[..., Awaitable[T]], /, *args: object, **kwargs: object) -> T:
+    """Call a function through asgiref's `async_to_sync`, on a private loop."""
+    sync: Any = sys.modules["asgiref.sync"]
+    is_green = bool(green.patcher())
+    # If asgiref was imported before the patching, it would otherwise take the loop of another greenlet's call.
+    call: Callable[..., T] = sync.async_to_sync(function, force_new_loop=is_green)
+    if not (is_green and hasattr(sync, "AsyncSingleThreadContext")):  # asgiref may be old.
+        return call(*args, **kwargs)
+    # The caller needs a scope too, since asgiref and Django refuse it while they see the loop of an async view.
+    with private_loop(), sync.AsyncSingleThreadContext() as context:
+        sync.AsyncToSync.context_to_thread_executor[context] = _LoopThreads()
+        return call(*args, **kwargs)

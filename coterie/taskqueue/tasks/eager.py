@@ -24,6 +24,7 @@ from msgspec.structs import replace
 from coterie.actors.errors import FINAL_FOR_TASKS, CoterieError, IdConflict, RejectRecord, Retry, describe
 from coterie.actors.sender import Attempt
 from coterie.sdk.calls.core import Call
+from coterie.sdk.calls.green_loops import call_async, private_loop
 from coterie.sdk.calls.run import CURRENT, Run
 from coterie.state import checks
 from coterie.state.messages import random_id
@@ -213,11 +214,11 @@ def _wait_for(awaitable: Awaitable[object]) -> object:
         with ThreadPoolExecutor(1) as other:
             return other.submit(contextvars.copy_context().run, _on_new_loop, awaited).result()
     if _uses_django():  # With `async_to_sync`, the coroutine's queries return to this thread and its transaction.
-        return sys.modules["asgiref.sync"].async_to_sync(awaited)()
+        return call_async(awaited)
     return _on_new_loop(awaited)
 
 
 def _on_new_loop(function: Callable[[], Any]) -> object:
     # Unlike `asyncio.run`, this runner leaves the thread's own loop alone.
-    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+    with private_loop(), asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
         return runner.run(function())

@@ -63,7 +63,9 @@ def test_a_command_leaves_its_work_to_the_workers_of_a_server(project: Project, 
         project.await_runs("native", "django", "job")  # before any request
         assert answer("GET", f"http://127.0.0.1:{port}/flags/sale")["value"] is True
         enqueued = answer("GET", f"http://127.0.0.1:{port}/enqueue/view")["id"]
-        assert answer("GET", f"http://127.0.0.1:{port}/results/{enqueued}") == {"value": "VIEW"}
+        # Under gevent, an async view hangs in `sync_to_async` even without coterie: https://github.com/gevent/gevent/issues/2213
+        results = "plain-results" if "gevent" in command else "results"
+        assert answer("GET", f"http://127.0.0.1:{port}/{results}/{enqueued}") == {"value": "VIEW"}
         project.await_runs("record")
         assert server.pid not in dict(project.ran()).values(), "neither a master nor a reloader"
         assert sorted(label for label, _ in project.ran() if label != "job") == ["django", "native", "record", "view"]

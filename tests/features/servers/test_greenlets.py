@@ -297,6 +297,38 @@ def test_other_greenlets_do_not_see_the_event_loop(tmp_path, library):
     assert output_of(tmp_path, PATCH + COROUTINES, library) == "rows\nrows rows own loop\n"
 
 
+SHORT_LOOPS = """
+patch()
+import asyncio, greenlet
+from coterie import Cluster, ClusterActor
+from coterie.testing import LocalActor, eager
+
+if sys.argv[2] == "django":
+    import asgiref.sync, django.db
+    django.conf.settings.configure()
+cluster = Cluster(SETTINGS, data_dir="data")
+
+@cluster.task(name="sees_loop")
+async def sees_loop() -> bool:
+    return await asyncio.to_thread(lambda: time.sleep(0.001) or asyncio._get_running_loop() is not None)
+
+class Steps(ClusterActor[int]):
+    def run(self) -> bool:
+        return self.node.step("look", sees_loop)
+
+with eager(cluster):
+    seen = [sees_loop.enqueue().result()]  # in the main greenlet, which is the parent of the hub
+    together(lambda: seen.append(sees_loop.enqueue().result()), 3)
+print(seen, LocalActor(Steps).ask(Steps.run), greenlet.gettrace())
+"""
+
+
+@pytest.mark.parametrize("framework", ["none", "django"])
+@pytest.mark.parametrize("library", ["gevent", pytest.param("eventlet", marks=pytest.mark.long)])
+def test_an_async_task_that_runs_in_place_hides_its_event_loop(tmp_path, library, framework):
+    assert output_of(tmp_path, PATCH + SHORT_LOOPS, library, framework) == "[False, False, False, False] False None\n"
+
+
 CHILD_GREENLETS = """
 patch()
 import asyncio

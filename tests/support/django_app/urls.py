@@ -20,7 +20,13 @@ async def result(request, result_id):
     return JsonResponse({"value": found.return_value}) if found.is_finished else JsonResponse({}, status=202)
 
 
+def plain_result(request, result_id):
+    found = tasks.label.get_result(result_id)
+    return JsonResponse({"value": found.return_value}) if found.is_finished else JsonResponse({}, status=202)
+
+
 urlpatterns = [path("flags/<name>", flag), path("enqueue/<text>", enqueue), path("results/<result_id>", result)]
+urlpatterns += [path("plain-results/<result_id>", plain_result)]
 
 
 def sign_up(request, name):
