@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.http import fetch
-from tests.support.processes.checks import check_outcomes, check_same
+from tests.support.processes.checks import check_outcomes, check_same, describe_unknown
 from tests.support.processes.commands import clusterctl
 from tests.support.processes.disks import Ext4, Mounts, Tmpfs, missing_requirement
 from tests.support.processes.full_disks import ask_leader, run
@@ -275,7 +275,7 @@ def test_a_large_deletion_frees_disks_that_have_only_a_few_pages_left(tmp_path: 
 def test_full_disks_refuse_publishes_until_space_is_freed_in_20_rounds(tmp_path: Path, mounts: Mounts) -> None:
     """`python -m tests.support.processes.full_disks` runs more rounds."""
     outcomes = run(tmp_path, mounts, 20)
-    assert outcomes["acked"] > 5000 and outcomes["refused"] and not outcomes["unknown"], outcomes
+    assert outcomes["acked"] > 5000 and outcomes["refused"] and not outcomes["unknown"], f"{outcomes}\n{describe_unknown(tmp_path)}"
 
 
 def test_nodes_start_on_full_disks_and_continue_when_space_is_free(tmp_path: Path, mounts: Mounts) -> None:

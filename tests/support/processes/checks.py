@@ -8,6 +8,7 @@ from __future__ import annotations
 import collections
 import json
 from collections.abc import Container, Iterable
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from tests.support.processes.nodes import Delivery, Node
@@ -109,6 +110,15 @@ def check_outcomes(
             check_own_order(history, publisher, set(outcome["retried"]))
         counts.update({kind: len(outcome[kind]) for kind in ("acked", "unknown", "refused")})
     return dict(counts)
+
+
+def describe_unknown(directory: Path) -> str:
+    """Name the errors of all publishes with an unknown outcome, one on each line."""
+    return "\n".join(
+        f"{count} of {path.stem}: {error}"
+        for path in sorted(directory.glob("*.outcome"))
+        for error, count in json.loads(path.read_text())["unknown_errors"].items()
+    )
 
 
 def check_own_order(history: History, publisher: str, retried: Container[int] = ()) -> None:

@@ -48,6 +48,7 @@ class Load(threading.Thread):
         self.waiting: collections.deque[tuple[str, int, bytes, float, Any]] = collections.deque()
         self.acked: list[tuple[str, int, str, int, int]] = []  # topic, number, digest, seq, index
         self.unknown: list[tuple[str, int]] = []
+        self.unknown_errors: collections.Counter[str] = collections.Counter()  # This counts `unknown` by the error's class and text.
         self.refused: list[tuple[str, int]] = []
         self.failed: collections.Counter[str] = collections.Counter()
         self.reasons: dict[str, str] = {}
@@ -86,8 +87,11 @@ class Load(threading.Thread):
             self.retried.append(number)
             time.sleep(0.02)
             self.publish(topic, number, data)
+        elif unknown:
+            self.unknown.append((topic, number))
+            self.unknown_errors[f"{name}: {self.reasons[name]}"] += 1
         else:
-            (self.unknown if unknown else self.refused).append((topic, number))
+            self.refused.append((topic, number))
 
     def run(self) -> None:
         number = 0
@@ -104,6 +108,7 @@ class Load(threading.Thread):
             "publisher": self.publisher,
             "acked": self.acked,
             "unknown": self.unknown,
+            "unknown_errors": self.unknown_errors,
             "refused": self.refused,
             "retried": self.retried,
         }
