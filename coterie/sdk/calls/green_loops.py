@@ -9,11 +9,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import sys
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Executor, Future
 from dataclasses import dataclass
-from typing import Any
+from functools import partial
+from typing import Any, cast
 
 from coterie.actors.host_process import forks, green
 
@@ -91,33 +93,65 @@ def private_loop() -> Iterator[None]:
             greenlet.settrace(tracer.earlier)
 
 
-class _LoopThreads(Executor):
-    """Runs each event loop of asgiref privately, in a new thread."""
+class _Handover(Executor):
+    """Passes one call to a thread that waits for it."""
+
+    def __init__(self) -> None:
+        self.call = Future[Callable[[], Any]]()
+        self.done = Future[None]()
+        self.done.set_running_or_notify_cancel()
 
     def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
-        def run() -> None:
-            try:
-                with private_loop():
-                    result = function(*args, **kwargs)
-            except BaseException as error:  # noqa: BLE001 - The future passes the error to the caller.
-                future.set_exception(error)
-            else:
-                future.set_result(result)
-
-        future = Future[Any]()
-        forks.own_thread("coterie/async-to-sync", run).start()
-        return future
+        self.call.set_result(partial(function, *args, **kwargs))
+        return self.done
 
 
 def call_async[T](function: Callable[..., Awaitable[T]], /, *args: object, **kwargs: object) -> T:
-    """Call a function through asgiref's `async_to_sync`, on a private loop."""
+    """Call a function through asgiref's `async_to_sync`, on a private loop.
+
+    A loop that asgiref starts would be visible to other greenlets. But inside `sync_to_async`, it uses the loop that awaits the call.
+    So a private loop awaits a `sync_to_async` whose executor is the current greenlet.
+    """
     sync: Any = sys.modules["asgiref.sync"]
-    is_green = bool(green.patcher())
-    # If asgiref was imported before the patching, it would otherwise take the loop of another greenlet's call.
-    call: Callable[..., T] = sync.async_to_sync(function, force_new_loop=is_green)
-    if not (is_green and hasattr(sync, "AsyncSingleThreadContext")):  # asgiref may be old.
-        return call(*args, **kwargs)
-    # The caller needs a scope too, since asgiref and Django refuse it while they see the loop of an async view.
-    with private_loop(), sync.AsyncSingleThreadContext() as context:
-        sync.AsyncToSync.context_to_thread_executor[context] = _LoopThreads()
-        return call(*args, **kwargs)
+    if not green.patcher():
+        return cast(T, sync.async_to_sync(function)(*args, **kwargs))
+    has_ended = False
+
+    async def awaited() -> T:
+        nonlocal has_ended
+        ours = asyncio.all_tasks()
+        try:
+            return await function(*args, **kwargs)
+        finally:
+            # The function's other tasks end here, while the caller still runs their queries.
+            leftovers = asyncio.all_tasks() - ours
+            for task in leftovers:
+                task.cancel()
+            await asyncio.gather(*leftovers, return_exceptions=True)
+            has_ended = True
+
+    def run_loop() -> None:
+        try:
+            with private_loop():
+                asyncio.run(in_caller())
+        except BaseException as error:  # noqa: BLE001 - The futures pass the error to the caller.
+            closed.set_exception(error)
+            if not handover.call.done():
+                handover.call.set_exception(error)
+        else:
+            closed.set_result(None)
+
+    handover = _Handover()
+    closed = Future[None]()
+    context = contextvars.copy_context()
+    in_caller = sync.sync_to_async(sync.async_to_sync(awaited), thread_sensitive=False, executor=handover, context=context)
+    forks.own_thread("coterie/async-to-sync", run_loop).start()
+    try:
+        with private_loop():  # The caller needs a scope too, since asgiref and Django refuse it while they see the loop of an async view.
+            return cast(T, handover.call.result()())
+    finally:
+        handover.done.set_result(None)
+        for variable, value in context.items():  # The caller sees the function's variables, as after a plain `async_to_sync`.
+            variable.set(value)
+        if has_ended:  # An interrupted caller runs no more queries, so the function might never end.
+            closed.result()
