@@ -13,6 +13,7 @@ import difflib
 import faulthandler
 import gc
 import importlib
+import io
 import logging
 import os
 import re
@@ -37,6 +38,7 @@ from coterie import __version__
 from coterie.actors.config import SETTINGS, Config, environment
 from coterie.actors.disk.node_id import with_node_id
 from coterie.actors.errors import ConfigError, CoterieError
+from coterie.actors.host_process import green
 from coterie.actors.messages import NO_LEADER, ElectionEnd, ElectionStart, Event, GetFailure, LeaderChanged, MemberEvent, Subscribe
 from coterie.actors.runtime.arguments import trimmed
 from coterie.cli.flags import SETTING_NAMES, TLS_NAMES, variable_of
@@ -300,9 +302,13 @@ def stop_signals(over: threading.Event, manager: ServiceManager, log: Log) -> It
     os.set_blocking(writing, False)
     is_service = _is_service(manager)
 
+    def next_signal() -> int:
+        green.wait_readable(reading)
+        return int.from_bytes(os.read(reading, 1))
+
     def listen() -> None:
         has_counted_one = False
-        while number := int.from_bytes(os.read(reading, 1)):
+        while number := next_signal():
             if number in (signal.SIGTERM, signal.SIGINT):
                 if has_counted_one:
                     os._exit(128 + number)
@@ -329,7 +335,7 @@ def stop_signals(over: threading.Event, manager: ServiceManager, log: Log) -> It
         signal.set_wakeup_fd(before)
         for number, handler in handlers.items():
             signal.signal(number, handler)
-        os.close(writing)
+        io.FileIO(writing, "w").close()  # gevent postpones `os.close` until its next event, which may never come.
         listener.join()
 
 

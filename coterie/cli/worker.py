@@ -27,6 +27,7 @@ from coterie.cli.output import FAILED, REFUSED, CommandError
 from coterie.cli.run import CHECK_INTERVAL, FILES, ServiceManager, outlive_reloads, restore_signals, stop_signals
 from coterie.cluster import Cluster
 from coterie.logs import FLUSH_TIMEOUT, configure
+from coterie.sdk.calls.green_loops import private_loop
 from coterie.sdk.futures import resolved
 from coterie.taskqueue.tasks import worker_settings
 from coterie.taskqueue.tasks.options import DEFAULT_QUEUE
@@ -73,7 +74,8 @@ def work_until_stopped(cluster: Cluster | AsyncCluster, target: str) -> None:
     with stop_signals(over, ServiceManager(), LOG) as stopped_by, _start_errors(target):
         cluster._functions.insist_on_work()
         if isinstance(cluster, AsyncCluster):
-            asyncio.run(_work_async(cluster, target, over, stopped_by))
+            with private_loop():
+                asyncio.run(_work_async(cluster, target, over, stopped_by))
         else:
             with cluster:
                 _work(cluster, target, over, stopped_by)

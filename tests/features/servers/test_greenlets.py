@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import re
+import sys
 
 import pytest
 
-from tests.support.processes.programs import output_of
+from tests.support.processes.programs import PATIENCE, SETTINGS, output_of, running
 
 PATCH = """
 import os, signal, subprocess, sys, threading, time, warnings
@@ -327,6 +328,83 @@ print(seen, LocalActor(Steps).ask(Steps.run), greenlet.gettrace())
 @pytest.mark.parametrize("library", ["gevent", pytest.param("eventlet", marks=pytest.mark.long)])
 def test_an_async_task_that_runs_in_place_hides_its_event_loop(tmp_path, library, framework):
     assert output_of(tmp_path, PATCH + SHORT_LOOPS, library, framework) == "[False, False, False, False] False None\n"
+
+
+LIKE_ASGIREF = """
+patch()
+import asyncio, contextlib, contextvars, django.db, greenlet
+from asgiref.local import Local
+from asgiref.sync import sync_to_async
+from coterie import Cluster
+from coterie.testing import eager
+
+django.conf.settings.configure()
+cluster, seen, local, tenant = Cluster(SETTINGS, data_dir="data"), [], Local(), contextvars.ContextVar("tenant")
+
+@cluster.around_task
+@contextlib.contextmanager
+def scope(run):
+    local.language = "de"
+    yield
+    seen.append(tenant.get())
+
+async def leftover():
+    try:
+        await asyncio.Event().wait()
+    finally:
+        seen.append(await sync_to_async(greenlet.getcurrent)() is main)
+
+@cluster.task(name="work")
+async def work() -> None:
+    seen.append(local.language)
+    tenant.set("acme")
+    asyncio.create_task(leftover())
+    await asyncio.sleep(0)
+
+def look():
+    while not over.is_set():
+        others.add(asyncio._get_running_loop())
+        time.sleep(0)
+
+main, others, over = greenlet.getcurrent(), set(), threading.Event()
+threading.Thread(target=look).start()
+with eager(cluster):
+    work.enqueue().result()
+over.set()
+print(seen, others)
+"""
+
+
+@pytest.mark.parametrize("library", ["gevent", pytest.param("eventlet", marks=pytest.mark.long)])
+def test_a_hidden_event_loop_shares_variables_and_queries_with_its_caller(tmp_path, library):
+    assert output_of(tmp_path, PATCH + LIKE_ASGIREF, library) == "['de', True, 'acme'] {None}\n"
+
+
+ASYNC_WORKER = """
+patch()
+import asyncio
+from coterie import AsyncCluster
+
+cluster = AsyncCluster(SETTINGS, data_dir="data")
+
+@cluster.task(name="sees_loop")
+async def sees_loop() -> bool:
+    return await asyncio.to_thread(lambda: time.sleep(0.001) or asyncio._get_running_loop() is not None)
+
+@cluster.job()
+async def ask(run):
+    print(await (await sees_loop.aenqueue()).aresult(), flush=True)
+    os.kill(os.getpid(), signal.SIGTERM)
+    await asyncio.to_thread(run.stopping.wait)
+"""
+
+
+@pytest.mark.parametrize("library", ["gevent", pytest.param("eventlet", marks=pytest.mark.long)])
+def test_the_command_worker_hides_the_event_loop_of_an_async_cluster(tmp_path, library):
+    (tmp_path / "app.py").write_text((PATCH + ASYNC_WORKER).replace("sys.argv[1]", repr(library)).replace("SETTINGS", SETTINGS))
+    with running(tmp_path, sys.executable, "-m", "coterie.cli", "worker", "app:cluster") as worker:
+        assert worker.wait(PATIENCE) == 0
+    assert (tmp_path / "stdout").read_text() == "False\n"
 
 
 CHILD_GREENLETS = """
