@@ -13,6 +13,8 @@ from contextvars import Context
 from functools import partial
 from typing import Any, Final, Protocol
 
+from coterie.actors.deliberate import ungrouped
+from coterie.actors.errors import CallCancelled
 from coterie.actors.runtime import LightFuture
 from coterie.durable.call.loop_timeouts import UNDER_TIMEOUT, LoopTimeouts
 from coterie.durable.call.orphans import Orphans
@@ -87,6 +89,18 @@ class CallBranches:
             self.orphans.may_exist = True
         if isinstance(error, Exception) and not isinstance(error, TimeoutError):
             self._note_fresh_error()
+        if isinstance(error, Exception) and self.find_late_cancel() is not None:
+            self._end_joining()
+
+    def find_late_cancel(self) -> BaseException | None:
+        """Return a `CallCancelled` that no task has caught since the method returned."""
+        for _, tasks in self.late_failures or ():
+            for task in tasks:
+                if task.done() and not task.cancelled() and (error := task.exception()) is not None:
+                    parts = list(ungrouped(error))  # A task group wraps the error.
+                    if all(isinstance(each, CallCancelled) for each in parts):
+                        return parts[0]
+        return None
 
     def _note_fresh_error(self) -> None:
         def age() -> None:
@@ -144,14 +158,19 @@ class CallBranches:
             self.overtaking.note_end(wait)
         if task in self._joined:
             self._joined.remove(task)
-            if not self._joined and self._joining is not None and not self._joining.done():
-                self._joining.set_result(None)
+            if not self._joined:
+                self._end_joining()
+
+    def _end_joining(self) -> None:
+        self._joined.clear()
+        if self._joining is not None and not self._joining.done():
+            self._joining.set_result(None)
 
     def _own_waits(self) -> list[tuple[asyncio.Task[Any], Beginning]]:
         return [(task, wait) for task, wait in list(self.waiting.items()) if task.get_loop() is self._loop]
 
     async def wait_for_work(self) -> bool:
-        """Wait until the open steps and asks have ended. Returns False if there are none."""
+        """Wait for the open steps and asks, or a late cancel. Returns False if none is open."""
         working = {task: wait for task, wait in self._own_waits() if not (isinstance(wait, NodeWaitStart) and wait.is_timed)}
         if not working:
             return False

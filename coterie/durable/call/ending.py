@@ -73,10 +73,17 @@ async def _await_stopped_tasks(call: ActorCall) -> None:
 
 
 async def _settle(branches: CallBranches | None = None) -> None:
-    """Let the other tasks reach their next wait, even after the lead of an error."""
+    """Let the other tasks reach their next wait, even after the lead of an error.
+
+    Raises:
+        CallCancelled: It has ended one of the branches since the method returned. Each retry would meet the cancel again.
+    """
     for _ in range(2 * LEAD_PASSES):
         if branches is None or branches.has_tasks:
             await asyncio.sleep(0)
+        # The call must end within the lead of that error. Otherwise other branches would begin waits that no replay reaches.
+        if branches is not None and (cancel := branches.find_late_cancel()) is not None:
+            raise cancel
 
 
 async def _join(branches: CallBranches) -> None:
@@ -89,8 +96,6 @@ async def _join(branches: CallBranches) -> None:
             # The task may have caught the error.
             errors = (each.exception() for each in tasks if each.done() and not each.cancelled())
             error = next(filter(None, errors), None)
-            if isinstance(error, CallCancelled):  # Each retry would meet the cancel again.
-                raise error
             if isinstance(error, Exception):
                 text = f"{describe_wait(wait)} has failed after the method had returned: {describe(error)}; {CANCEL_LOSERS}"
                 raise InvalidRequest(text) from error

@@ -542,9 +542,11 @@ def test_an_uncaught_error_answers_only_after_the_run_of_another_branch(node):
     assert bank.log == ["pay ada"]
 
 
-@pytest.mark.parametrize("leaves", [False, True])
-@pytest.mark.parametrize("first", ["sleep", "step"])
-def test_a_cancel_after_the_return_answers_only_after_the_run_of_another_branch(node, first, leaves):
+@pytest.mark.parametrize(
+    ("first", "each", "leaves"),
+    [("sleep", "key", True), ("sleep", "key", False), ("sleep", None, False), ("step", "key", False), ("step", None, False)],
+)
+def test_a_cancel_after_the_return_answers_only_after_the_run_of_another_branch(node, first, each, leaves):
     world = World(node, is_async=True)
     bank = Bank(world)
     branches = []
@@ -556,16 +558,75 @@ def test_a_cancel_after_the_return_answers_only_after_the_run_of_another_branch(
         branches.append(asyncio.create_task(call.node.sleep("nap", "1h") if first == "sleep" else call.node.step("hang", hang)))
         branches.append(asyncio.create_task(call.node.step("pay", bank.pay, "ada")))
         await call.step("accept")
+        world.done.append("returned")
 
-    world.start(story)
+    world.start(story, each=each)
     answer = world.submit()
-    eventually(lambda: "ada" in bank.runs and world.done)
-    assert world.address().cancel(message_id="ada") == "requested"
-    bank.wait_until_stopping("ada")
+    eventually(lambda: "ada" in bank.runs and "returned" in world.done)
     if leaves:
         world.wait_until_left()
+    assert world.address().cancel(message_id="ada") == "requested"
+    bank.wait_until_stopping("ada")
     assert (world.status.waiting, world.status.dead_letters) == (1, 0)
     bank.may_end.set()
     with pytest.raises(CallCancelled):
         answer.get(timeout=TIMEOUT)
     assert bank.log == ["pay ada"]
+
+
+def test_a_cancel_after_the_return_ends_a_message_whose_branch_has_a_task_group(node):
+    world = World(node, is_async=True)
+    bank = Bank(world)
+    branches = []
+
+    async def work(node) -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(node.sleep("nap", "1h"))
+            group.create_task(node.step("pay", bank.pay, "ada"))
+
+    async def story(call):
+        branches.append(asyncio.create_task(work(call.node)))
+        await call.step("accept")
+
+    world.start(story)
+    answer = world.submit()
+    eventually(lambda: "ada" in bank.runs)
+    world.wait_until_left()
+    assert world.address().cancel(message_id="ada") == "requested"
+    bank.wait_until_stopping("ada")
+    assert (world.status.waiting, world.status.dead_letters) == (1, 0)
+    bank.may_end.set()
+    with pytest.raises(CallCancelled):
+        answer.get(timeout=TIMEOUT)
+    assert bank.log == ["pay ada"]
+
+
+def test_no_other_branch_goes_on_after_a_cancel_after_the_return(node):
+    world = World(node, is_async=True)
+    bank = Bank(world)
+    may_pack = threading.Event()
+    branches = []
+
+    def pack() -> None:
+        world.done.append("packing")
+        may_pack.wait(2 * TIMEOUT)
+
+    async def ship(call) -> None:
+        await call.node.step("pack", pack)
+        await call.step("ship")  # A replay would end with the cancel before this step, and so leave the path.
+
+    async def story(call):
+        branches.extend(map(asyncio.create_task, [call.node.sleep("nap", "1h"), ship(call), call.node.step("pay", bank.pay, "ada")]))
+        await call.step("accept")
+        world.done.append("returned")
+
+    world.start(story)
+    answer = world.submit()
+    eventually(lambda: "ada" in bank.runs and {"packing", "returned"} <= set(world.done))
+    assert world.address().cancel(message_id="ada") == "requested"
+    bank.wait_until_stopping("ada")
+    may_pack.set()
+    bank.may_end.set()
+    with pytest.raises(CallCancelled):
+        answer.get(timeout=TIMEOUT)
+    assert (bank.log, "ship" in world.done) == (["pay ada"], False)
