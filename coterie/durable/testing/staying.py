@@ -5,6 +5,7 @@ The cluster knows which waits have no outcome. Only a call's process knows wheth
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Sequence
 
@@ -42,11 +43,11 @@ class StayingCalls:
         self._holders.add((name, before.holder))
         self._untracked.update((name, *turn) for turn in before.untracked)
         reads = {turn: call.branches.read_work() for turn, call in before.idle.items() if call.branches is not None}
-        works = {turn: _result(read, until) for turn, read in reads.items()}
+        works = {turn: _result(reads[turn], until) if turn in reads else _work_of_threads(call) for turn, call in before.idle.items()}
         # A task that was working at the first read may be in a new step by now, and would look idle.
         for turn, call in tenure.read_calls().idle.items():
-            work = works.get(turn, BranchWork.MAYBE if call.has_threads else BranchWork.NONE)
-            if work is not None and before.idle.get(turn) == call:
+            # A heartbeat may always have something to store, so `is_storing` may differ.
+            if (work := works.get(turn)) is not None and before.idle[turn]._replace(is_storing=call.is_storing) == call:
                 self._idle[name, *turn] = call, work
 
     def add_to(self, work: PendingWork, doubted: dict[object, float]) -> PendingWork:
@@ -72,7 +73,7 @@ class StayingCalls:
                 if not call.waits <= staying.waits:  # The process has not read an outcome yet.
                     return True
                 if branch_work is BranchWork.NONE:
-                    return False
+                    return call.is_storing
                 period = call.period
             state = name, staying, period
             doubted[state] = earlier.get(state, now)
@@ -85,8 +86,12 @@ class StayingCalls:
         return work._replace(actors=actors)
 
 
+def _work_of_threads(call: IdleCall) -> BranchWork:
+    return BranchWork.MAYBE if any(each.is_alive() for each in call.threads) else BranchWork.NONE
+
+
 def _result(read: LightFuture[BranchWork], until: float) -> BranchWork | None:
     try:
-        return read.get(timeout=max(0.0, until - time.monotonic()))
+        return read.get(timeout=min(max(0.0, until - time.monotonic()), threading.TIMEOUT_MAX))
     except pykka.Timeout:
         return None

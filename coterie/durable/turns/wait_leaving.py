@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 import weakref
 from itertools import chain, islice
+from threading import Thread
 from typing import Final, NamedTuple
 
 from coterie.durable.turns.asks import (
@@ -32,15 +33,13 @@ NAMED_WAITS: Final = 64  # A call that lingers names this many open waits, since
 
 
 class IdleCall(NamedTuple):
-    """A call that has got all outcomes which its process has read, and has stored all it did.
+    """A call that has got all outcomes which its process has read."""
 
-    If two of these are equal, no wait of the call has begun or changed between them.
-    """
-
-    period: int
+    period: int  # This number grows whenever a wait of the attempt begins or changes.
     waits: frozenset[bytes]  # The ids of its open asks and node waits.
     branches: Branches | None  # The tasks of a coroutine may still work outside its waits.
-    has_threads: bool  # So may the threads of a plain method.
+    threads: frozenset[Thread]  # So may the further threads of a plain method that have begun a wait, until they end.
+    is_storing: bool  # Whether the cluster still lacks something that the call has done, such as the value of `show`.
 
 
 class LeavingWaits(WaitTable):
@@ -77,12 +76,12 @@ class LeavingWaits(WaitTable):
     @property
     def idle_call(self) -> IdleCall | None:
         """The facts for the helpers of tests, or None if the call certainly has work."""
-        is_showing = self._showing.is_due or self._showing.due_at < math.inf
-        if (period := self._idling.period) is None or is_showing or not (self.only_waits and self._turn.is_at_rest):
+        if (period := self._idling.period) is None or not self.only_waits:
             return None
+        is_storing = self._showing.is_due or self._showing.due_at < math.inf or not self._turn.is_at_rest
         awaited = chain(self._in[TrackedPhase.ASKING], self._in[TrackedPhase.WAITING])
-        has_threads = self.branches is None and (self._has_branches or any(each.start.is_aside for each in self.unfinished))
-        return IdleCall(period, frozenset(each.start.entry_id for each in awaited), self.branches, has_threads)
+        threads = frozenset(thread for each in self._tracked.values() if (thread := each.start.thread) is not None)
+        return IdleCall(period, frozenset(each.start.entry_id for each in awaited), self.branches, threads, is_storing)
 
     def _prepare_waiting(self) -> Got:
         """Store what the next attempt must know, and name the outcomes that it lacks."""

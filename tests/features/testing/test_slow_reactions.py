@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
+import itertools
+import math
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
+from functools import partial
 from typing import Any
 
 import pytest
@@ -15,6 +19,7 @@ from coterie import AsyncClusterActor, CallCancelled, Cluster, ClusterActor
 from coterie.durable.testing import staying
 from coterie.durable.testing.pacer import LONGEST_WORK
 from coterie.testing import LocalCluster, advance, fire_timers, in_memory, wait_for_actors
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.ci
 
@@ -35,6 +40,14 @@ class Plain(ClusterActor[list[str]]):
         react()
         self.state.append(self.node.step("end", str, "ended"))
 
+    def fan_out(self) -> None:
+        both = threading.Barrier(2)
+        with ThreadPoolExecutor() as pool:
+            for name in ("left", "right"):
+                pool.submit(contextvars.copy_context().run, self.node.step, name, both.wait, PATIENCE)
+        self.node.sleep("rest", "1h")
+        self.state.append("ended")
+
 
 class Racing(AsyncClusterActor[list[str]]):
     async def run(self, blocks: bool) -> None:
@@ -52,6 +65,17 @@ class Racing(AsyncClusterActor[list[str]]):
 
     async def beat(self) -> None:
         heartbeat = asyncio.ensure_future(asyncio.Event().wait())
+        await self.node.wait_for("approval", bool, timeout="1d")
+        heartbeat.cancel()
+        self.state.append("ended")
+
+    async def show_beats(self) -> None:
+        async def show() -> None:
+            for count in itertools.count():
+                self.node.show(count)
+                await asyncio.sleep(0.01)
+
+        heartbeat = asyncio.ensure_future(show())
         await self.node.wait_for("approval", bool, timeout="1d")
         heartbeat.cancel()
         self.state.append("ended")
@@ -92,7 +116,7 @@ def test_the_helpers_wait_for_a_slow_reaction(cluster, monkeypatch, cls, blocks,
     elif cause == "signal":
         actor.signal("approval", True)
     with ThreadPoolExecutor() as pool:
-        helper = pool.submit(advance, cluster, "1h") if cause == "timeout" else pool.submit(wait_for_actors, cluster)
+        helper = pool.submit(partial(advance, duration="1h") if cause == "timeout" else wait_for_actors, cluster, timeout=PATIENCE)
         assert reacting.wait(PATIENCE)
         has_returned_early = bool(wait([helper], timeout=1.2 if cls is Racing else 0.2).done)
         may_go_on.set()
@@ -120,10 +144,24 @@ def test_a_call_that_ignores_an_outcome_only_waits(cluster, key) -> None:
 
 
 @EITHER
-def test_a_task_that_never_ends_does_not_hang_the_test(cluster, key) -> None:
-    actor = started(cluster, Racing, key, Racing.beat)
+@pytest.mark.parametrize("method", [Racing.beat, Racing.show_beats], ids=["silent", "showing"])
+def test_a_task_that_never_ends_does_not_hang_the_test(cluster, method, key) -> None:
+    actor = started(cluster, Racing, key, method)
     actor.signal("approval", True)
     wait_for_actors(cluster)
+    assert actor.state() == ["ended"]
+
+
+def test_a_helper_may_have_no_timeout(cluster) -> None:
+    actor = started(cluster, Racing, None, Racing.wait_for_both)
+    wait_for_actors(cluster, timeout=math.inf)
+    assert len(actor.waiting_for()) == 2
+
+
+def test_threads_that_have_ended_delay_no_helper(cluster, monkeypatch) -> None:
+    monkeypatch.setattr(staying, "LONGEST_WORK", math.inf)
+    actor = started(cluster, Plain, None, Plain.fan_out)
+    advance(cluster, "1h")
     assert actor.state() == ["ended"]
 
 
@@ -132,4 +170,4 @@ def test_a_call_that_waits_in_a_process_out_of_sight_does_not_hang_the_test() ->
         nodes["n2"].actor(name="Racing-named")(Racing)
         wait_for_actors(nodes)
         actor = started(nodes["n1"], Racing, None, Racing.wait_for_both)
-        assert len(actor.waiting_for()) == 2
+        eventually(lambda: len(actor.waiting_for()) == 2)  # On a slow machine, the helper may return between the two beginnings.
