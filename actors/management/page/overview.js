@@ -285,7 +285,7 @@ function showFailed(status) {
     actions(action(latest.details.has(task.id) ? "Hide" : "Details", "details", {id: task.id}), action("Retry", "retry", {id: task.id}),
       action("Delete", "delete", {id: task.id}, `Delete ${task.function} (${task.id}) with its arguments?`)),
     latest.hidden || isGrouped ? null : make("span.bad", null, task.error))
-  update($("failed"), cardsByError("cards", tasks, task => !latest.hidden && task.error, failedCard, itemOf(queues)), rest(tasks.length < LISTED ? 0 : count - LISTED, "coterie tasks list --state failed"),
+  update($("failed"), cardsByError("cards", tasks.map(task => ({...task, reason: latest.hidden ? null : task.error})), failedCard, itemOf(queues)), rest(tasks.length < LISTED ? 0 : count - LISTED, "coterie tasks list --state failed"),
     latest.hidden ? make("p.soft", null, "Errors and actions need a token with the role operate.") : null)
 }
 
