@@ -34,7 +34,9 @@ function warningLinks(warning) {
 const textField = (name, label, placeholder = "") => make("label", null, label, make("input", {name, placeholder, autocomplete: "off", autocapitalize: "off", spellcheck: "false"}))
 const choice = (name, label, options) => make("label", null, label, make("select", {name}, options.map(([value, text]) => make("option", {value}, text))))
 const checkbox = (name, label) => make("label.check", null, make("input", {name, type: "checkbox", value: "true"}), label)
-const actorChoice = (...first) => choice("actor", "Actor", [...first, ...classes().map(actor => [actor.Name, actor.Name])])
+// The address may name an actor that is newer than the latest status. Without its option, the form would search another actor.
+const actorNames = () => [...new Set([...classes().map(actor => actor.Name), route.query.actor])].filter(Boolean)
+const actorChoice = (...first) => choice("actor", "Actor", [...first, ...actorNames().map(name => [name, name])])
 
 function formOf({name, view, query}) {
   const form = make("form", null, view.fields(query), make("button", null, "Show")), shown = new Map()
