@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import base64
+import contextlib
 import fcntl
 import json
 import os
 import shutil
 import subprocess
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
 from tests.support.waiting import eventually
 
 CHROMIUM: Final = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
+MOST_SHOWN: Final = 2000  # characters of each text in a failure's message
 # A server's default font is DejaVu, which is much wider than the system fonts of desktops and phones. Inter resembles those.
 FONTS: Final = """<fontconfig>
   <include>/etc/fonts/fonts.conf</include>
@@ -50,9 +53,11 @@ class Browser:
             os.close(end)
         self._requests, self._answers = open(to_browser, "wb", buffering=0), open(to_us, "rb")  # noqa: SIM115, PTH123
         self._number, self._session = 0, ""
+        self._errors: list[str] = []
         target = next(t for t in self.call("Target.getTargets")["targetInfos"] if t["type"] == "page")
         self._session = self.call("Target.attachToTarget", targetId=target["targetId"], flatten=True)["sessionId"]
         self.call("Page.enable")
+        self.call("Runtime.enable")
 
     def call(self, method: str, **parameters: Any) -> dict[str, Any]:
         """Call a method of the protocol, and return its result."""
@@ -65,6 +70,14 @@ class Browser:
                 assert "error" not in answer, f"{method}: {answer['error']}"
                 result: dict[str, Any] = answer["result"]
                 return result
+            self._record_error(answer)
+
+    def _record_error(self, event: dict[str, Any]) -> None:
+        match event:
+            case {"method": "Runtime.exceptionThrown", "params": {"exceptionDetails": details}}:
+                self._errors.append(details.get("exception", {}).get("description", details["text"]))
+            case {"method": "Runtime.consoleAPICalled", "params": {"type": "error", "args": values}}:
+                self._errors.append(" ".join(str(each.get("description", each.get("value"))) for each in values))
 
     def _read(self) -> bytes:
         parts = []
@@ -92,7 +105,26 @@ class Browser:
         return str(self.run(f"document.querySelector({selector!r})?.innerText ?? ''"))
 
     def wait_for(self, text: str, selector: str = "body", within: float = 30) -> None:
-        eventually(lambda: text in self.text(selector), f"{text!r} in {selector}", within=within)
+        with self.explaining(selector):
+            eventually(lambda: text in self.text(selector), f"{text!r} in {selector}", within=within)
+
+    def wait_for_value(self, script: str, value: object) -> None:
+        """Wait until a JavaScript expression has this value."""
+        with self.explaining():
+            eventually(lambda: self.run(script) == value, f"{script} == {value!r}")
+
+    @contextlib.contextmanager
+    def explaining(self, selector: str = "body") -> Iterator[None]:
+        """Add the text of an element and the errors of the page's scripts to a failed assertion."""
+        try:
+            yield
+        except AssertionError as error:
+            error.add_note(f"{selector} has: {self.text(selector)[:MOST_SHOWN]!r}")
+            if selector != "body":
+                error.add_note(f"body has: {self.text()[:MOST_SHOWN]!r}")
+            for text in dict.fromkeys(self._errors):
+                error.add_note(f"the page has logged: {text[:MOST_SHOWN]}")
+            raise
 
     def picture(self, kind: str = "webp", quality: int = 60, whole: bool = True) -> bytes:
         """Return a screenshot. whole: Of the whole page, not only its first screen."""

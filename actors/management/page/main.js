@@ -190,6 +190,7 @@ async function refresh() {
 }
 
 function failed(error) {
+  if (!error.status) console.error(error)
   document.body.className = "stale"
   $("verdict").hidden = false
   update($("quorum"))

@@ -24,6 +24,12 @@ pytestmark = [pytest.mark.long, pytest.mark.skipif(CHROMIUM is None, reason="nee
 HOSTILE = '<img src=x>\u202e\n"&#?' + "w" * 80
 OUTAGES: dict[str, int] = {}  # how often the mail to a key still fails
 GATE = threading.Event()
+CHANGE_VIEW = """view => new Promise(done => {
+  const before = location.hash
+  addEventListener("hashchange", () => done(), {once: true})
+  location.hash = view
+  if (location.hash === before) done()
+})"""
 
 
 @dataclass
@@ -124,12 +130,17 @@ class Page(Browser):
         self.folder = folder
 
     def visit(self, view: str) -> None:
-        self.open(f"http://{self.node.ref.addresses()['http']}/#{view}")
+        """Open a view. An open page has left its previous view when this returns."""
+        if self.run("location.protocol") == "about:":
+            self.open(f"http://{self.node.ref.addresses()['http']}/#{view}")
+        else:
+            self.run(f"({CHANGE_VIEW})({json.dumps(view)})")
 
     def press(self, text: str, selector: str = "a") -> None:
         """Press Enter on the first visible element with this text."""
         found = f"[...document.querySelectorAll({selector!r})].find(each => each.checkVisibility() && each.innerText.includes({text!r}))"
-        eventually(lambda: self.run(f"(each => (each?.focus(), each === document.activeElement))({found})"), f"{text!r} in {selector}")
+        with self.explaining():
+            eventually(lambda: self.run(f"(each => (each?.focus(), each === document.activeElement))({found})"), f"{text!r} in {selector}")
         self.call("Input.dispatchKeyEvent", type="keyDown", key="Enter", text="\r", windowsVirtualKeyCode=13)
 
     def search(self, **fields: str) -> None:
@@ -407,19 +418,26 @@ def test_keys_are_found_by_their_labels(page):
     page.visit("keys?actor=tracked")
     page.wait_for("p3", "#content")
     page.search(labels=" status = on its way, owner=Doe, Jane")
-    eventually(lambda: page.run(found) == ["p1"])
+    page.wait_for_value(found, ["p1"])
     for text, keys in (("doe, jane", ["p1", "p2"]), ("note", ["p1", "p2", "p3"])):
         page.search(labels="", where=text)
-        eventually(lambda keys=keys: page.run(found) == keys)
+        page.wait_for_value(found, keys)
     page.press("status=on its way")
-    eventually(lambda: page.run(found) == ["p1", "p3"])
+    page.wait_for_value(found, ["p1", "p3"])
     page.press("owner=<img src=x>")
-    eventually(lambda: page.run(found) == ["p3"])
+    page.wait_for_value(found, ["p3"])
     page.press("p3")
     page.wait_for('"note": "<img src=x>', "[data-id=shown]")
     page.check_widths("shown")
     page.visit("keys?actor=tracked&labels=lost")
     page.wait_for("Give each label once", "#progress")
+
+
+def test_a_form_keeps_an_actor_that_the_status_does_not_list_yet(page):
+    page.visit("keys?actor=newcomer")
+    page.wait_for("Keys of newcomer", "#title")
+    page.search(prefix="a")
+    page.wait_for_value("location.hash", "#keys?actor=newcomer&prefix=a")
 
 
 def test_a_call_with_retries_shows_its_error_once_and_both_times(page):

@@ -43,6 +43,7 @@ from tests.support.waiting import PATIENT, eventually
 STATES = ("healthy", "degraded", "no-quorum")
 SIZES = {"desktop": (1200, 900, 1.5), "phone": (390, 844, 2)}
 TOKEN = "the-token-of-the-operator"
+HEALTHY = attrs.evolve(STATUS, may_fail=0, silent=())  # A node that reports voters also reports which of them are silent.
 
 
 def get(port: int, path: str, token: str = "", body: str | None = None) -> tuple[int, dict[str, str], bytes]:
@@ -60,6 +61,7 @@ def guarded(tmp_path: Path) -> Iterator[HttpServer]:
     """A node that requires a token."""
     (tmp_path / "auth").write_text(line_of("read", TOKEN))
     cluster = FakeCluster()
+    cluster.answers[Status] = HEALTHY
     cluster.answers[Subscribe] = lambda message: EventStream(message.capacity, lambda: None)
     server = HttpServer("127.0.0.1:0", node_app(cluster.service(), access=Access(TokenFile(str(tmp_path / "auth")))), "n1")
     yield server
@@ -151,7 +153,7 @@ def test_the_page_begins_with_failed_jobs(browser: Browser, tmp_path: Path) -> N
     cluster = FakeCluster()
     failed = JobRun(1.0, 1, "n1", 1.0, 2.0, "failed", "ConnectionError: refused")
     jobs = (JobStatus("invoices", "every 15s", 2, 30.0, None, "failed", (failed,)), JobStatus("report", "every 1h", 0, None, 1.0, "", ()))
-    cluster.answers[Status] = attrs.evolve(STATUS, jobs=jobs)
+    cluster.answers[Status] = attrs.evolve(HEALTHY, jobs=jobs)
     cluster.answers[Subscribe] = lambda message: EventStream(message.capacity, lambda: None)
     server = HttpServer("127.0.0.1:0", node_app(cluster.service()), "n1")
     try:
@@ -171,7 +173,7 @@ def test_the_page_begins_with_a_stuck_actor_and_a_phone_shows_its_error(browser:
     totals = {"keys": 1_200_000, "active_keys": 16, "stuck_keys": 2, "oldest_wait": 400.0, "timers": 1_100_000, "dead_letters": 1}
     totals |= {"waits_for": ("stock", "<b>"), "oldest_ask": 3.0, "asking_keys": 12}
     cart = ActorStatus("cart", "keys", "", "running", 3, "", 12_345, 1 << 28, error, 1.0, problems=("stuck_keys", "letters"), **totals)
-    cluster.answers[Status] = attrs.evolve(STATUS, actors=(ActorStatus("billing", "class", "n1", "running", 1, "", 0, 21), cart))
+    cluster.answers[Status] = attrs.evolve(HEALTHY, actors=(ActorStatus("billing", "class", "n1", "running", 1, "", 0, 21), cart))
     cluster.answers[Subscribe] = lambda message: EventStream(message.capacity, lambda: None)
     with contextlib.closing(HttpServer("127.0.0.1:0", node_app(cluster.service()), "n1")) as server:
         browser.call("Emulation.setDeviceMetricsOverride", width=390, height=800, deviceScaleFactor=1, mobile=True)
@@ -192,7 +194,7 @@ def test_without_a_quorum_the_page_calls_nothing_running(browser: Browser, tmp_p
     cart = ActorStatus("cart", "keys", "", "unknown", 1, "", 0, 21, keys=1, active_keys=0)
     queue = TaskQueueStatus("mail", running=1, workers=1)
     job = JobStatus("report", "always", 1, runs=(JobRun(1.0, 1, "n2", 1.0, None, "running"),))
-    cluster.answers[Status] = attrs.evolve(STATUS, leader_id="", actors=(cart,), tasks=(queue,), jobs=(job,), stale_for=20.7)
+    cluster.answers[Status] = attrs.evolve(HEALTHY, leader_id="", actors=(cart,), tasks=(queue,), jobs=(job,), stale_for=20.7)
     cluster.answers[Subscribe] = lambda message: EventStream(message.capacity, lambda: None)
     with contextlib.closing(HttpServer("127.0.0.1:0", node_app(cluster.service()), "n1")) as server:
         browser.open(f"http://127.0.0.1:{server.port}/")
@@ -223,7 +225,7 @@ IN_ORDER = """(() => {
 def test_the_text_of_users_does_not_reverse_its_neighbours(browser: Browser) -> None:
     cluster = FakeCluster()
     names = [f"job{text} 1 2" for text in ("\u202e", "\u2067", "\u200f", "\u061c", " שלום עולם", " می\u200cشود")]
-    cluster.answers[Status] = attrs.evolve(STATUS, jobs=tuple(JobStatus(name, "every 1h", 1, None, 1.0, "", ()) for name in names))
+    cluster.answers[Status] = attrs.evolve(HEALTHY, jobs=tuple(JobStatus(name, "every 1h", 1, None, 1.0, "", ()) for name in names))
     cluster.answers[Subscribe] = lambda message: EventStream(message.capacity, lambda: None)
     with contextlib.closing(HttpServer("127.0.0.1:0", node_app(cluster.service()), "n1")) as server:
         browser.open(f"http://127.0.0.1:{server.port}/")
@@ -238,7 +240,7 @@ def test_the_page_shows_stores(browser: Browser) -> None:
     with LocalCluster(1) as cluster:
         cluster.store("<i>exports</i>", bytes).put("key", bytes(1 << 20))
         browser.open(f"http://{cluster['n1'].ref.addresses()['http']}/")
-        browser.wait_for("1.0 MiB of 64.0 MiB", "#stores")
+        browser.wait_for("1.0 MiB of 1024.0 MiB", "#stores")
         assert "<i>exports</i>" in browser.text("#stores")
 
 
@@ -404,7 +406,8 @@ def test_an_operator_sees_and_changes_tasks_and_other_sites_do_not(browser: Brow
 
     def click(label: str) -> None:
         button = f"[...document.querySelectorAll('button')].find(each => each.ariaLabel === {json.dumps(label)} && !each.disabled)"
-        eventually(lambda: browser.run(f"(button => (button?.click(), Boolean(button)))({button})"), label, within=30)
+        with browser.explaining():
+            eventually(lambda: browser.run(f"(button => (button?.click(), Boolean(button)))({button})"), label, within=30)
 
     def charge(order: str) -> None:
         if broken:
@@ -483,7 +486,7 @@ def test_the_role_read_gets_no_errors_and_no_buttons(browser: Browser, tmp_path:
     (tmp_path / "auth").write_text(line_of("read", TOKEN))
     cluster = FakeCluster()
     warnings = MORE_OF_WORK("many", stands_for=12), JOB_FAILED("other")
-    cluster.answers[Status] = with_warnings(attrs.evolve(STATUS, tasks=(TaskQueueStatus("mail", failed=1),)), warnings)
+    cluster.answers[Status] = with_warnings(attrs.evolve(HEALTHY, tasks=(TaskQueueStatus("mail", failed=1),)), warnings)
     cluster.answers[Subscribe] = lambda message: EventStream(message.capacity, lambda: None)
     record = TaskRecord(1, "mail-1", "mail", b"", "failed", 1000, 1000, ended=2000, error="SECRET")
     cluster.answers[StateRead] = lambda read: msgspec.msgpack.encode(
