@@ -33,7 +33,10 @@ RELAY = "127.0.0.2"  # as in slow_host.c
 class Controls(ctypes.Structure):
     """The memory that this process shares with slow_host.c in the processes of one host."""
 
-    _fields_ = [(name, ctypes.c_long) for name in ("delay", "stalled_until", "relayed", "syncs", "writes", "bytes")]
+    _fields_ = (
+        *((name, ctypes.c_long) for name in ("delay", "stalled_until", "syncs", "writes", "bytes")),
+        ("relayed", ctypes.c_bool * (1 << 16)),
+    )
 
 
 class App(Process):
@@ -133,9 +136,11 @@ def running(nodes: int, checkout: Path = hosts.ROOT, distant: bool = False, **se
         configs: list[dict[str, Any]] = [each | settings for each in hosts.three_hosts(home)[:nodes]]
         if nodes == 1:
             configs[0] |= {"seeds_csv": "", "bootstrap_expect": 1}
+        ports: list[int] = []
         if distant:
             ports = [int(each[name].rpartition(":")[2]) for each in configs for name in ("raft_addr", "mem_bind", "mgmt_addr")]
-            stack.enter_context(relaying(site, [*ports, *(port + 1 for port in ports)]))  # gRPC has the port after `mgmt_addr`
+            ports += [port + 1 for port in ports]  # gRPC has the port after `mgmt_addr`
+            stack.enter_context(relaying(site, ports))
 
         def start(config: dict[str, Any], worker: bool) -> App:
             preload = [f"LD_PRELOAD={home}/slow.so", f"SLOW_HOST={config['data_dir']}.controls"]
@@ -148,7 +153,8 @@ def running(nodes: int, checkout: Path = hosts.ROOT, distant: bool = False, **se
             with Path(f"{config['data_dir']}.controls").open("w+b") as file:
                 file.truncate(ctypes.sizeof(Controls))
                 site.disks.append(Controls.from_buffer(mmap.mmap(file.fileno(), 0)))
-            site.disks[-1].relayed = distant
+            for port in ports:  # A node also connects to a port of its own, to test its lookup of users.
+                site.disks[-1].relayed[port] = True
             stack.callback(hosts.kill_node, Path(config["data_dir"]))
         site.apps = [start(config, worker=config is configs[0]) for config in configs]
         site.lead_from(0)

@@ -13,8 +13,8 @@
 
 #define ADD(counter, amount) __atomic_add_fetch(&(counter), amount, __ATOMIC_RELAXED)
 
-/* The same fields as `Controls` in sites.py. Times are in nanoseconds. */
-static volatile struct { long delay, stalled_until, relayed, syncs, writes, bytes; } *controls;
+/* The same fields as `Controls` in sites.py. Times are in nanoseconds, and `relayed` has a flag for each port. */
+static volatile struct { long delay, stalled_until, syncs, writes, bytes; char relayed[1 << 16]; } *controls;
 
 __attribute__((constructor)) static void map_controls(void) {
     int fd = open(getenv("SLOW_HOST"), O_RDWR);
@@ -55,6 +55,6 @@ int connect(int fd, __CONST_SOCKADDR_ARG address, socklen_t size) {
     unsigned char *host = 0;
     if (to.any.ss_family == AF_INET) host = (unsigned char *)&to.v4.sin_addr;
     if (to.any.ss_family == AF_INET6 && IN6_IS_ADDR_V4MAPPED(&to.v6.sin6_addr)) host = to.v6.sin6_addr.s6_addr + 12;
-    if (controls->relayed && host && !memcmp(host, "\x7f\0\0\1", 4)) host[3] = 2;
+    if (host && controls->relayed[ntohs(to.v4.sin_port)] && !memcmp(host, "\x7f\0\0\1", 4)) host[3] = 2;
     return syscall(SYS_connect, fd, &to, size);
 }
