@@ -170,7 +170,7 @@ class CallBranches:
         return [(task, wait) for task, wait in list(self.waiting.items()) if task.get_loop() is self._loop]
 
     async def wait_for_work(self) -> bool:
-        """Wait for the open steps and asks, or a late cancel. Returns False if none is open."""
+        """Wait for the open steps and asks, or a late cancel. Returns False without any."""
         working = {task: wait for task, wait in self._own_waits() if not (isinstance(wait, NodeWaitStart) and wait.is_timed)}
         if not working:
             return False

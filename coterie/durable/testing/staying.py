@@ -1,4 +1,4 @@
-"""Finds out whether the calls that stay in a process with open waits have work left.
+"""Finds out whether the waiting calls that stay in a process have work left.
 
 The cluster knows which waits have no outcome. Only a call's process knows whether the call has finished reacting to the others.
 """
@@ -22,7 +22,7 @@ type TurnId = tuple[str, str, int]  # The actor, the key, and the token of the t
 
 
 class StayingCalls:
-    """One look at the calls of this process. Create it before the read of pending work.
+    """One look at the calls of this process, before the read of pending work.
 
     In that order, an outcome or a cancel that wakes a call after the look shows in the read.
 

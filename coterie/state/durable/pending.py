@@ -26,7 +26,7 @@ MAX_TIMERS: Final = 10_000  # An answer has at most this many timers plus one. T
 
 
 class StayingCall(NamedTuple):
-    """A call with open waits in a process. Only that process knows whether it also works."""
+    """A call with open waits in a process, which alone knows whether it works."""
 
     key: str
     holder: int  # The token of the lock with which its process runs the actor.
