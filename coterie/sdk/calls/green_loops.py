@@ -153,5 +153,5 @@ def call_async[T](function: Callable[..., Awaitable[T]], /, *args: object, **kwa
         handover.done.set_result(None)
         for variable, value in context.items():  # The caller sees the function's variables, as after a plain `async_to_sync`.
             variable.set(value)
-        if has_ended:  # An interrupted caller runs no more queries, so the function might never end.
+        if has_ended:  # Skip the wait after an interruption, because the function may be blocked on a query in this greenlet.
             closed.result()
