@@ -268,6 +268,23 @@ def start_readme(_: str, stack: contextlib.ExitStack) -> Bursts:
     return {"program_s": program_s}
 
 
+def start_commands(system: str, stack: contextlib.ExitStack) -> Bursts:
+    """Time commands from start to exit. The system "python" only starts the interpreter."""
+    home = stack.enter_context(tempfile.TemporaryDirectory(prefix="commands-"))
+    os.environ.update(PYTHONPATH=str(LIBRARY), COTERIE_HOSTS=free_entry(), COTERIE_DATA=f"{home}/data", PYTHONDONTWRITEBYTECODE="")
+    program = [sys.executable, "-m", "coterie"] if system == "coterie" else [sys.executable, "-c", "pass"]
+
+    def command_ms(*words: str) -> float:
+        began = time.perf_counter()
+        subprocess.run([*program, *words], cwd=home, stdout=subprocess.DEVNULL, check=True)
+        return 1e3 * (time.perf_counter() - began)
+
+    if system == "coterie":
+        stack.enter_context(restate_peer.process_group([*program, "run"], cwd=home))
+        command_ms("status", "--wait", "60s")
+    return {f"{name}_ms": partial(median_of, partial(command_ms, name)) for name in ("status", "members")}
+
+
 PARTS = {
     "tasks1": Part(partial(start_tasks, 1), "dramatiq", partial(tasks.installed, "dramatiq")),
     "tasks3": Part(partial(start_tasks, 3), "dramatiq", partial(tasks.installed, "dramatiq")),
@@ -279,6 +296,7 @@ PARTS = {
     "operations1": Part(partial(start_operations, 1)),
     "operations3": Part(partial(start_operations, 3)),
     "readme": Part(start_readme),
+    "commands": Part(start_commands, "python", lambda: True),
 }
 
 

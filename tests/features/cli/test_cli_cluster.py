@@ -1,6 +1,6 @@
 """`coterie` with three node processes.
 
-Its speed, output, and exit codes while nodes die.
+Its imports, output, and exit codes while nodes die.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ import json
 import re
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from typing import Any
 
@@ -21,8 +20,14 @@ from tests.support.processes.nodes import ProcessCluster, process_cluster
 from tests.support.waiting import eventually
 
 WAIT = 30.0
-# The limit for a command, in start-up times of the interpreter. On an idle machine of 2020 those are 40 ms, which makes 0.3 s.
-FACTOR = 7.5
+# This script runs a command, and prints the modules that the command has imported as its last line.
+PRINT_IMPORTS = """
+import atexit, sys
+before = set(sys.modules)
+atexit.register(lambda: print(*sys.modules.keys() - before))
+from coterie.cli import main
+main()
+"""
 
 
 @pytest.fixture(scope="module")
@@ -31,29 +36,20 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessCluster
         yield cluster
 
 
-def took(*command: str) -> float:
-    began = time.perf_counter()
-    subprocess.run(command, stdout=subprocess.DEVNULL, timeout=WAIT, check=True)
-    return time.perf_counter() - began
-
-
-@pytest.mark.alone
-def test_clusterctl_answers_little_slower_than_python_starts(cluster: ProcessCluster) -> None:
+@pytest.mark.parametrize("command", ["status", "members"])
+def test_a_request_imports_only_click_and_the_code_of_a_client(cluster: ProcessCluster, command: str) -> None:
+    """Imports take most of a command's time, which `benchmarks.bursts --only commands` measures."""
     addr = cluster.nodes[1].mgmt_addr
     eventually(lambda: clusterctl("status", "--addr", addr).returncode == 0, "the cluster is healthy", within=WAIT)
-    best: dict[str, float] = {}
-    # In turn, so that other work on the machine disturbs all of them; we compare the fastest runs.
-    for round_ in range(20):
-        if round_ >= 3 and max(best["status"], best["members"]) < FACTOR * best["python"]:
-            break
-        for name, command in {
-            "python": (sys.executable, "-c", "pass"),
-            "status": (CLUSTERCTL, "status", "--addr", addr),
-            "members": (CLUSTERCTL, "members", "--addr", addr),
-        }.items():
-            best[name] = min(best.get(name, WAIT), took(*command))
-    print({name: f"{seconds * 1000:.0f} ms" for name, seconds in best.items()})
-    assert max(best["status"], best["members"]) < FACTOR * best["python"], best
+    output = subprocess.check_output([sys.executable, "-c", PRINT_IMPORTS, command, "--addr", addr], text=True, timeout=WAIT)
+    modules = output.splitlines()[-1].split()
+    # Python's own list of its modules lacks some private ones.
+    packages = {name.partition(".")[0] for name in modules if not name.startswith("_")}
+    assert packages - sys.stdlib_module_names == {"click", "coterie"}
+    assert not packages & {"asyncio", "multiprocessing"}
+    ours = {name.split(".")[1] for name in modules if name.startswith("coterie.")}
+    assert ours <= {"actors", "cli", "proto", "stored_paths", "transport"}
+    assert {name.split(".")[2] for name in modules if name.startswith("coterie.actors.")} <= {"runtime"}
 
 
 def test_every_command_works_on_a_healthy_cluster(cluster: ProcessCluster) -> None:
