@@ -32,6 +32,8 @@ with socket.create_connection((sys.argv[1], int(sys.argv[2])), 10) as sock:
         secured.sendall(b"GET /status HTTP/1.1\\r\\nHost: n1\\r\\n\\r\\n")
         print("answered" if secured.recv(100) else "hung up")
 """
+# Linux reports a reset as a broken pipe if the server had closed the connection before the request arrived.
+REFUSALS = "CERTIFICATE_REQUIRED|HANDSHAKE_FAILURE|ConnectionReset|BrokenPipe"
 
 
 @pytest.fixture
@@ -76,7 +78,7 @@ def check_secured(machines: Machines, ca: Path) -> None:
             machines.at(name, sys.executable, "-c", PLAIN, address, str(port), str(ca)), capture_output=True, text=True, check=False
         )
         assert "answered" not in tried.stdout, tried
-        assert "hung up" in tried.stdout or re.search("CERTIFICATE_REQUIRED|ConnectionReset|HANDSHAKE_FAILURE", tried.stderr), tried
+        assert "hung up" in tried.stdout or re.search(REFUSALS, tried.stderr), tried
 
 
 @pytest.mark.parametrize("by_hand", [False, True])
@@ -135,12 +137,13 @@ def test_a_host_name_that_other_machines_can_reach_needs_tls(machine: Machines) 
 def test_a_compose_node_refuses_clients_without_a_certificate(machine: Machines, tmp_path: Path) -> None:
     services = compose()["services"]
     certs = str(tmp_path / "certs")
+    data = str(tmp_path / "data")  # The image sets this variable.
     path = f"{Path(CLUSTERCTL).parent}:{os.environ['PATH']}"
 
     def start(service: str) -> Program:
         given = {key: value.replace("/certs", certs) for key, value in services[service].get("environment", {}).items()}
         command = [word.replace("/certs", certs) for word in command_of(services[service])]
-        return Program(*machine.at("n1", *command, **given, PATH=path))
+        return Program(*machine.at("n1", *command, **given, PATH=path, COTERIE_DATA=data))
 
     made = start("certs")
     try:
