@@ -21,10 +21,11 @@ from tests.support.waiting import eventually
 
 WAIT = 30.0
 # This script runs a command, and prints the modules that the command has imported as its last line.
+# It leaves out modules without a file, such as the empty ones of `coterie.stored_paths`.
 PRINT_IMPORTS = """
 import atexit, sys
 before = set(sys.modules)
-atexit.register(lambda: print(*sys.modules.keys() - before))
+atexit.register(lambda: print(*(name for name in sys.modules.keys() - before if "__file__" in vars(sys.modules[name]))))
 from coterie.cli import main
 main()
 """
