@@ -79,7 +79,7 @@ def _memory_has_room() -> bool:
 
 @pytest.hookimpl(tryfirst=True)  # before the fixtures start their nodes
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    impatient = item.path.parent.name in IMPATIENT or any(map(item.get_closest_marker, ("impatient", "alone", "long")))
+    impatient = item.path.parent.name in IMPATIENT or any(map(item.get_closest_marker, ("impatient", "long")))
     os.environ[patience.VARIABLE] = "0" if impatient else "1"
 
 

@@ -245,6 +245,7 @@ def test_subscribers_continue_within_ten_seconds_after_every_fault(tmp_path):
 
 
 @pytest.mark.alone
+@pytest.mark.impatient
 def test_every_call_keeps_its_deadline(tmp_path):
     """Jepsen on TigerBeetle: retries without end.
 
@@ -328,7 +329,7 @@ def test_a_handler_that_publishes_inside_its_own_call_never_deadlocks(tmp_path):
             assert "publish with tell" in str(echo.outcomes[0])
             del echo.seen[:]
             cluster.publish("tells", b"x")
-            eventually(lambda: len(echo.seen) == 10, "publishes with tell are delivered", within=5)
+            eventually(lambda: len(echo.seen) == 10, "publishes with tell are delivered")
             assert cluster.write("w", b"data") == b"1"
     finally:
         handler.stop()

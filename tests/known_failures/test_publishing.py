@@ -92,7 +92,7 @@ def test_every_publish_has_a_deadline_and_keeps_it():
     gate = threading.Event()
     with cluster("n1", "n2", limits=Limits(window=1, request_timeout=0.3, entries=1)) as (n1, n2, raft):
         n1.handle(lambda topic, data, record: gate.wait(WAIT) and None)
-        ask(n1, "shut", b"x").get(timeout=WAIT)
+        ask(n1, "shut", b"x", timeout=WAIT).get(timeout=WAIT)
         n2.links.swallow = True
         raft.hold = True
         began = time.monotonic()

@@ -73,6 +73,7 @@ def test_a_leader_paused_for_five_seconds_is_replaced_and_then_follows(tmp_path)
 
 
 def test_a_short_pause_causes_no_election(tmp_path):
+    """These nodes are patient. tests/unit/actors/raft/test_raft_election.py checks the default timeouts with a virtual clock."""
     with process_cluster(tmp_path) as cluster:
         leader, term = cluster.leader(), highest_term(cluster)
         for node in cluster.nodes:
@@ -142,16 +143,13 @@ def test_a_stopping_leader_transfers_its_leadership(tmp_path):
             node.load(topics=TOPICS, pause=0.001, timeout=5)
         time.sleep(0.3)  # of load
         leader.post("stop")
-        began = time.monotonic()
-        wait_leader_elsewhere(cluster, leader)
-        took = first_write(others[0])
-        gap = time.monotonic() - began
+        new = wait_leader_elsewhere(cluster, leader)
+        first_write(others[0])
         leader.process.wait(20)
-        stopped = time.monotonic() - began
         lines = [node.load_done(stop=True) for node in others]
-        print(f"\nnext write {took:.3f} s, {gap:.3f} s after the stop command; the process ended after {stopped:.2f} s; {lines}")
-        assert gap < 1
+        log = tmp_path / f"{new.name}.stderr"
+        eventually(lambda: f"{leader.name} handed leadership over to {new.name}" in log.read_text())
         assert not any(line["failed"].get("NoQuorum") for line in lines)
-        assert max(line["worst"] for line in lines) < 1.5
+        assert max(line["worst"] for line in lines) < MAX_SECONDS, "no publish waits for an election timeout or for its deadline"
         cluster.wait_settled()
         check_outcomes(check_same(others), others, [node.name for node in others])

@@ -30,10 +30,8 @@ HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 
 @pytest.fixture(scope="module")
 def attacked(tmp_path_factory: pytest.TempPathFactory) -> Iterator[AttackedCluster]:
-    # Twice the default timeouts, so that a slow machine does not look like a successful attack.
-    timeouts = {"heartbeat_timeout": 2.0, "election_timeout": 2.0, "lease_timeout": 1.0}
     # Without `insecure_network`, a node reads nothing from a caller that has already closed its socket.
-    with attacked_cluster(tmp_path_factory.mktemp("ports"), insecure_network=True, **timeouts) as cluster:
+    with attacked_cluster(tmp_path_factory.mktemp("ports"), insecure_network=True) as cluster:
         yield cluster
 
 

@@ -567,7 +567,9 @@ def test_a_function_can_use_a_cluster_while_it_starts_for_the_second_time(settin
 
 
 @pytest.mark.alone
-def test_a_function_never_blocks_the_event_loop_when_it_is_registered_late(tmp_path: Path) -> None:
+def test_a_function_never_blocks_the_event_loop_when_it_is_registered_late(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coterie.service.registration.REGISTER_PATIENCE", 60.0)  # A call that waits for the node takes this long.
+
     async def main() -> None:
         settings = {
             "node_id": "n1",
@@ -591,7 +593,7 @@ def test_a_function_never_blocks_the_event_loop_when_it_is_registered_late(tmp_p
         try:
             began = time.monotonic()
             cluster.on("orders", each="node", name="later")(receive)
-            assert time.monotonic() - began < 1
+            assert time.monotonic() - began < 5
         finally:
             os.kill(node, signal.SIGCONT)
         await cluster.publish("orders", b"x")

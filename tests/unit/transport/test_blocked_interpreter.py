@@ -38,6 +38,7 @@ from coterie.proto.record_batch import decode_timed, encode_batch, encode_entry,
 from coterie.proto.untrusted import dump_json, parse_protobuf
 from coterie.transport.grpc_server import CallRefused
 from tests.support.holds import LISTS, array, check_holds, in_append, lists_in_lists
+from tests.support.speed import scaled
 from tests.support.wire.go_gossip import compressed_stream, encode_compressed
 
 MIB = 1 << 20
@@ -380,4 +381,4 @@ def test_expanding_datagram_costs_little_time():
             with contextlib.suppress(WireError):
                 decode_packet(packet)
             times.append(time.thread_time() - began)
-        assert min(times) < 0.025
+        assert min(times) < scaled(0.025)

@@ -85,14 +85,14 @@ def test_blocked_sink_blocks_no_caller_and_dropped_records_are_counted_and_logge
     log.info("the first")
     eventually(lambda: not backlog.waiting, "the sink has taken the record")
     began = time.monotonic()
-    for number in range(100):
+    for number in range(1000):
         log.info("%d", number)
-    assert time.monotonic() - began < 1
-    assert backlog.dropped == 95
+    assert time.monotonic() - began < 10  # Even a wait of 10 ms for each record would take longer.
+    assert backlog.dropped == 995
     assert not backlog.drain(0.05)
     sink.free.set()
     assert backlog.drain(10)
-    assert texts(sink) == ["the first", "95 log records were dropped because the log handlers were too slow", *"01234"]
+    assert texts(sink) == ["the first", "995 log records were dropped because the log handlers were too slow", *"01234"]
 
 
 def test_handler_that_raises_does_not_end_the_log_thread(logged):

@@ -89,15 +89,16 @@ def test_reset_by_the_peer_ends_the_stream_and_its_writer(pair):
     out.close()
 
 
-@pytest.mark.alone
 def test_close_ends_a_writer_that_waits_for_a_silent_peer(pair):
     near, _far = pair
-    out = OutStream(near, "t")
+    out = OutStream(near, "silent")
     while out.queued == 0:
         out.send(bytes(1 << 20))
-    started = time.monotonic()
-    out.close()
-    assert time.monotonic() - started < 1
+    (writer,) = (thread for thread in threading.enumerate() if thread.name == "silent-writer")
+    closing = threading.Thread(target=out.close, daemon=True)
+    closing.start()
+    closing.join(10)  # The peer never reads, so a writer that goes on waiting never ends.
+    assert not closing.is_alive() and not writer.is_alive()
 
 
 def test_failed_dial_reports_the_address():

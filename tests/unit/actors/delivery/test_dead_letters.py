@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import threading
 
 import pytest
@@ -164,14 +165,15 @@ def test_record_is_retried_forever_without_a_limit():
 
 
 def test_status_shows_the_failing_record_its_attempts_and_the_error():
-    with cluster("n1", retry=5.0, attempts=3) as (n1, _):
+    with cluster("n1", retry=30.0, attempts=3) as (n1, _):
         n1.handle(poison)
         publish(n1, "t", b"bad")
         row = eventually(lambda: n1.view().failing)[0]
         assert (row.node, row.topic, row.seq, row.attempts, row.waiting) == ("n1", "t", 1, 1, "")
         assert row.error == "ValueError: cannot read b'bad'"
         assert "the handler fails on 't' seq 1 on n1 (attempt 1 of 3)" in n1.view().warnings[0]
-        eventually(lambda: "topic 't' has waited for 1 s (it skips the record after attempt 3)" in n1.view().warnings[0])
+        waited = r"topic 't' has waited for [1-9]\d* s \(it skips the record after attempt 3\)"
+        eventually(lambda: re.search(waited, n1.view().warnings[0]))
         assert 0.5 < n1.view().failing[0].seconds < 30
 
 

@@ -2,9 +2,11 @@
 
 import pytest
 
+from coterie import Config
 from coterie.actors.raft import refusals
 from coterie.actors.raft.node import RaftRole
 from coterie.actors.raft.ready import BecameLeader, ElectionEnded, ElectionStarted, LeaderKnown, LostLeadership, Send, TransferFailed
+from coterie.actors.raft.settings import Settings
 from coterie.proto.raft_messages import (
     COMMAND,
     AppendRequest,
@@ -392,3 +394,24 @@ def test_voter_is_asked_again_after_its_connection_broke() -> None:
     two.drain()
     (again,) = [send for send in two.outgoing if send.peer == "n3"]
     assert again.request == asked.request
+
+
+@pytest.mark.parametrize("silent", ["n1", "n2", "all"])
+def test_a_short_silence_causes_no_election_with_the_default_timeouts(silent):
+    config = Config(node_id="n1")
+    timeouts = {name: getattr(config, name) for name in ("heartbeat_timeout", "election_timeout", "lease_timeout")}
+    cluster = RaftCluster("n1", "n2", "n3", settings=Settings(**timeouts))
+    leader = cluster.bootstrap("n1")
+    term = leader.core.term
+    cluster.sent.clear()
+    for round_ in range(10):
+        if silent == "all":
+            cluster.now += 0.3
+        else:
+            cluster.cut_off.add(silent)
+            cluster.pass_time(0.3, step=0.01)
+            cluster.cut_off.clear()
+        # Each silence begins at another point between two heartbeats.
+        cluster.pass_time(0.3 + round_ / 100, step=0.01)
+        assert (cluster.leaders(), leader.core.term) == (["n1"], term)
+    assert not [send for _, send in cluster.sent if isinstance(send.request, (PreVoteRequest, VoteRequest))]
