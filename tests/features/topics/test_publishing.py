@@ -20,6 +20,7 @@ from pathlib import Path
 import pytest
 
 from coterie import Cluster, NoQuorum, Publish, PublishMany
+from coterie.actors.replication.forwarding import MOST_BATCHES
 from coterie.testing import LocalCluster
 from tests.support.processes.checks import check_delivered_once, check_outcomes, check_same
 from tests.support.processes.nodes import CommandFailed, Node, process_cluster
@@ -94,46 +95,52 @@ def test_a_retry_with_the_same_message_id_is_published_once_although_the_leader_
         assert counts["unknown"] == counts["refused"] == 0
 
 
+def fill_window(cluster):
+    """Block a follower's handler, and publish as many records as the window of 64 allows.
+
+    Returns:
+        The leader, the blocked follower, and the other one.
+    """
+    leader = cluster.leader()
+    slow, other = cluster.others(leader)
+    other.ask("publish", topic="t", data="first")
+    cluster.wait_settled()
+    eventually(lambda: leader.get("/status")["Topics"][0]["Acked"] == {"n1": 1, "n2": 1, "n3": 1}, "the leader has all acknowledgements")
+    slow.ask("stall", on=True)
+    leader.load("filling", topics=["t"], count=64, timeout=30)
+    assert leader.load_done("filling")["acked"] == 64
+    return leader, slow, other
+
+
 @pytest.mark.alone
 def test_a_blocked_handler_stops_publishers_at_the_window_until_it_continues(tmp_path):
-    with process_cluster(tmp_path, repl_window=64, slow_member_timeout=60.0) as cluster:
-        leader = cluster.leader()
-        slow, other = cluster.others(leader)
-        other.ask("publish", topic="t", data="first")
-        cluster.wait_settled()
-        slow.ask("stall", on=True)
-        for node in (leader, other):
-            node.load(topics=["t"], count=300, in_flight=300, timeout=3)  # the leader's answer has a quarter of that
-        for node in (leader, other):
+    with process_cluster(tmp_path, repl_window=64, slow_member_timeout="1h") as cluster:
+        leader, slow, other = fill_window(cluster)
+        leader.load(topics=["t"], count=300, in_flight=300, timeout=4)
+        # The leader's refusal has a quarter of the remaining time to arrive. Further batches would leave the follower only shortly before
+        # their deadline, and could end as Indeterminate.
+        other.load(topics=["t"], count=MOST_BATCHES, timeout=4)
+        for node, count in ((leader, 300), (other, MOST_BATCHES)):
             line = node.load_done()
-            assert set(line["failed"]) == {"Overloaded"}
+            assert line["failed"] == {"Overloaded": count}
             assert f"slowest member, {slow.name}" in line["reasons"]["Overloaded"]
-            assert line["worst"] < 4.5, "the deadline was kept"
-        with pytest.raises(CommandFailed, match=f"Overloaded.*{slow.name}"):
-            leader.ask("publish", topic="t", data="x", timeout=0.5)
+            assert line["worst"] < 4 + 1.5, "the deadline was kept"
         leader.ask("publish", topic="another", data="goes on")
         slow.ask("stall", on=False)
-        eventually(lambda: _published(leader, "t"), "the window opens", within=10)
+        leader.ask("publish", topic="t", data="again", timeout=10)
         cluster.wait_settled()
-        counts = check_outcomes(check_same(cluster.nodes), cluster.nodes, [leader.name, other.name])
-        assert 64 <= counts["acked"] <= 64 * 3
-        assert counts["acked"] + counts["refused"] == 600
+        counts = check_outcomes(check_same(cluster.nodes), cluster.nodes, ["filling", leader.name, other.name])
+        assert (counts["acked"], counts["refused"]) == (64, 300 + MOST_BATCHES)
 
 
 @pytest.mark.alone
 def test_the_window_opens_when_the_blocked_member_dies(tmp_path):
-    with process_cluster(tmp_path, repl_window=64) as cluster:
-        leader = cluster.leader()
-        slow, other = cluster.others(leader)
-        other.ask("publish", topic="t", data="first")
-        cluster.wait_settled()
-        slow.ask("stall", on=True)
-        other.load(topics=["t"], count=300, in_flight=300, timeout=1)
-        assert other.load_done()["failed"].keys() == {"Overloaded"}
+    with process_cluster(tmp_path, repl_window=64, slow_member_timeout="1h") as cluster:
+        leader, slow, other = fill_window(cluster)
+        with pytest.raises(CommandFailed, match=f"Overloaded.*{slow.name}"):
+            leader.ask("publish", topic="t", data="x", timeout=0.5)
         slow.kill()
-        began = time.monotonic()
-        eventually(lambda: _published(other, "t"), "the window opens", within=3)
-        print(f"\nthe window opened {time.monotonic() - began:.1f} s after the slow member's death")
+        other.ask("publish", topic="t", data="again", timeout=3)  # Gossip alone would notice the death only after five seconds.
         slow.start()
         cluster.wait_all_alive()
         cluster.wait_settled()
@@ -243,15 +250,6 @@ def test_a_paused_follower_stops_publishers_for_one_lease_at_most(tmp_path):
         cluster.wait_all_alive()
         cluster.wait_settled()
         check_outcomes(check_same(cluster.nodes), cluster.nodes, [other.name])
-
-
-def _published(node, topic):
-    try:
-        node.ask("publish", topic=topic, data="again", timeout=0.5)
-    except CommandFailed as error:
-        assert error.name == "Overloaded", error
-        return False
-    return True
 
 
 @pytest.mark.long
