@@ -36,9 +36,9 @@ def read(node: Any, op: str, *values: Any, **more: Any) -> Any:
     return msgpack.unpackb(node.ref.ask(StateRead(op, msgpack.packb(values), **more)))
 
 
-def seconds_left(node: Any, granted: Granted) -> Any:
+def seconds_left(node: Any, granted: Granted, ttl: float = 1.0) -> Any:
     """Return how long the node's process can rely on the lock "l", or None if the node can't say."""
-    return read(node, "held", "lock", "l", node.ref.process, 1, granted.token, 1.0, consistency="local")
+    return read(node, "held", "lock", "l", node.ref.process, 1, granted.token, ttl, consistency="local")
 
 
 def put_many(node: Any, count: int, keys: int = 50) -> dict[str, bytes]:
@@ -105,15 +105,18 @@ def test_a_crashed_node_catches_up_from_a_snapshot(tmp_path: Path) -> None:
 def test_locks_and_expiring_keys_survive_a_change_of_the_leader() -> None:
     with LocalCluster() as cluster:
         leader, (first, second) = cluster.leader, cluster.followers
-        granted = apply(first, Acquire("l", first.name, first.ref.process, 1, ttl=1.0))
+        granted = apply(first, Acquire("l", first.name, first.ref.process, 1, ttl=2.0))
         assert isinstance(granted, Granted)
         apply(first, PutKey("flags", "short", b"x", ttl=1.5))
         apply(first, PutKey("flags", "long", b"x", ttl=600.0))
         cluster.kill(leader)
+        wanted = Acquire("l", second.name, second.ref.process, 1, ttl=1.0, wait=False)
+        assert isinstance(apply(second, wanted), Taken)
+        # The new leader has answered. Without renewals, it would end the lease within two seconds from now.
         began, left = time.monotonic(), None
         while time.monotonic() < began + 3.0 or left is None or left <= 0:
-            assert isinstance(apply(second, Acquire("l", second.name, second.ref.process, 1, ttl=1.0, wait=False)), Taken)
-            left = seconds_left(first, granted)
+            assert isinstance(apply(second, wanted), Taken)
+            left = seconds_left(first, granted, ttl=2.0)
             assert time.monotonic() < began + 30.0, "the node renews its lease at the new leader"
             time.sleep(0.1)  # between two attempts
         for node in (first, second):
