@@ -49,8 +49,9 @@ UWSGI = "uwsgi --master --processes 2 --enable-threads --die-on-term --http-sock
         pytest.param(f"{GUNICORN} --preload -k gevent mysite.wsgi", marks=long),
         pytest.param("uvicorn --workers 2 --timeout-worker-healthcheck 120 --port PORT mysite.asgi:application", marks=long),
         pytest.param("python manage.py runserver PORT", marks=long),
-        pytest.param(UWSGI, marks=long),
-        pytest.param(f"{UWSGI} --lazy-apps", marks=long),
+        # The release selects these cases with `-k uwsgi`, and pytest leaves a long value out of an id.
+        pytest.param(UWSGI, marks=long, id="uwsgi"),
+        pytest.param(f"{UWSGI} --lazy-apps", marks=long, id="uwsgi --lazy-apps"),
     ],
 )
 def test_a_command_leaves_its_work_to_the_workers_of_a_server(project: Project, command: str) -> None:
