@@ -79,6 +79,15 @@ class Bank:
         eventually(lambda: payer in self.runs and Flag.is_set(self.runs[payer]._stopping))
 
 
+def assert_fails_only_after_the_payment(world, bank, answer, error):
+    bank.wait_until_stopping("ada")
+    assert (world.status.waiting, world.status.dead_letters) == (1, 0)
+    bank.may_end.set()
+    with pytest.raises(error):
+        answer.get(timeout=TIMEOUT)
+    assert bank.log == ["pay ada"]
+
+
 @pytest.mark.parametrize("each", ["key", None])
 def test_a_step_returns_the_typed_result_of_its_task(world, each):
     bank = Bank(world)
@@ -534,12 +543,7 @@ def test_an_uncaught_error_answers_only_after_the_run_of_another_branch(node):
 
     world.start(story)
     answer = world.submit()
-    bank.wait_until_stopping("ada")
-    assert (world.status.waiting, world.status.dead_letters) == (1, 0)
-    bank.may_end.set()
-    with pytest.raises(HandlerFailed):
-        answer.get(timeout=TIMEOUT)
-    assert bank.log == ["pay ada"]
+    assert_fails_only_after_the_payment(world, bank, answer, HandlerFailed)
 
 
 @pytest.mark.parametrize(
@@ -566,12 +570,7 @@ def test_a_cancel_after_the_return_answers_only_after_the_run_of_another_branch(
     if leaves:
         world.wait_until_left()
     assert world.address().cancel(message_id="ada") == "requested"
-    bank.wait_until_stopping("ada")
-    assert (world.status.waiting, world.status.dead_letters) == (1, 0)
-    bank.may_end.set()
-    with pytest.raises(CallCancelled):
-        answer.get(timeout=TIMEOUT)
-    assert bank.log == ["pay ada"]
+    assert_fails_only_after_the_payment(world, bank, answer, CallCancelled)
 
 
 def test_a_cancel_after_the_return_ends_a_message_whose_branch_has_a_task_group(node):
@@ -593,12 +592,7 @@ def test_a_cancel_after_the_return_ends_a_message_whose_branch_has_a_task_group(
     eventually(lambda: "ada" in bank.runs)
     world.wait_until_left()
     assert world.address().cancel(message_id="ada") == "requested"
-    bank.wait_until_stopping("ada")
-    assert (world.status.waiting, world.status.dead_letters) == (1, 0)
-    bank.may_end.set()
-    with pytest.raises(CallCancelled):
-        answer.get(timeout=TIMEOUT)
-    assert bank.log == ["pay ada"]
+    assert_fails_only_after_the_payment(world, bank, answer, CallCancelled)
 
 
 def test_no_other_branch_goes_on_after_a_cancel_after_the_return(node):

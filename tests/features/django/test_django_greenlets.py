@@ -6,20 +6,12 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.processes.greenlets import PATCH
 from tests.support.processes.programs import output_of
 
 ASYNC_TASKS = """
-import os, sys, warnings
-warnings.simplefilter("ignore")
-if sys.argv[1] == "eventlet":
-    os.environ["EVENTLET_NO_GREENDNS"] = "yes"
-    import eventlet
-    eventlet.monkey_patch()
-else:
-    from gevent import monkey
-    monkey.patch_all()
-
-import asyncio, threading, time, django
+patch()
+import asyncio, django
 from django.conf import settings
 
 settings.configure(
@@ -65,4 +57,4 @@ print(in_view, [double.get_result(each.id).return_value for each in results])
 
 @pytest.mark.parametrize("library", ["gevent", pytest.param("eventlet", marks=pytest.mark.long)])
 def test_async_tasks_make_queries_beside_each_other_and_a_view(tmp_path: Path, library: str) -> None:
-    assert output_of(tmp_path, ASYNC_TASKS, library).splitlines()[-1] == "42 [2, 4, 6]"
+    assert output_of(tmp_path, PATCH + ASYNC_TASKS, library).splitlines()[-1] == "42 [2, 4, 6]"
