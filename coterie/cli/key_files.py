@@ -9,13 +9,13 @@ from typing import Final
 
 import click
 
+from coterie.cli.actor_requests import AVAILABLE, get_actor
 from coterie.cli.client import Target
 from coterie.cli.cluster import refusal
 from coterie.cli.flags import OUTPUT, examples, flag, target_options
 from coterie.cli.output import REFUSED, CommandError, Document, print_bytes, print_note, print_result
 from coterie.cli.progress import Progress
 
-AVAILABLE: Final = "actors are available"
 MAX_SHOWN: Final = 10  # kept keys in the note
 
 
@@ -65,16 +65,7 @@ def _has_one_output() -> bool:
 
 
 def _get(target: Target, name: str, route: str, /, **fields: str) -> Document:
-    from urllib.parse import urlencode
-
-    try:
-        query = urlencode({"actor": name, **fields})
-    except UnicodeEncodeError:
-        raise CommandError("a name or a key is not valid UTF-8; check the encoding of the terminal", REFUSED) from None
-    answer = target.require_http(AVAILABLE).get(f"/{route}?{query}")
-    if "error" in answer:
-        raise refusal(f"actor {name}", answer)
-    return answer
+    return get_actor(target, route, name, **fields)
 
 
 @click.command("import", epilog=examples("actors import", "cart carts.jsonl", "basket - < carts.jsonl", "cart carts.jsonl --overwrite"))
