@@ -1,6 +1,7 @@
 """A node without mutual TLS talks only to its own user and root, in both directions."""
 
 import contextlib
+import errno
 import io
 import os
 import queue
@@ -10,7 +11,7 @@ import sys
 
 import pytest
 
-from coterie import AccessDenied, Cluster, Unreachable
+from coterie import AccessDenied, BindFailed, Cluster, Unreachable
 from coterie.actors.management.access import Access
 from coterie.proto.direct_stream import Greeting
 from coterie.proto.raft_messages import Header, SnapshotRequest
@@ -162,6 +163,16 @@ def test_a_socket_has_a_user_only_while_it_is_open(find, host):
             assert local_users.user_at(caller, called) is User.TRUSTED
         assert list(find(caller, called)) == []
         assert local_users.user_at(caller, called) is User.UNKNOWN
+
+
+def test_a_node_says_that_it_needs_the_loopback_interface(monkeypatch):
+    def unreachable(address):
+        raise OSError(errno.ENETUNREACH, "Network is unreachable")
+
+    monkeypatch.setattr(local_users, "lookup", local_users.lookup.__wrapped__)  # An earlier test may have filled the cache.
+    monkeypatch.setattr(socket, "create_connection", unreachable)
+    with pytest.raises(BindFailed, match=r"127\.0\.0\.1.*Network is unreachable.*loopback interface"), Cluster(**ALONE):
+        pass
 
 
 @pytest.fixture
