@@ -12,8 +12,9 @@ function takeToken() {
 
 async function get(path, options) {
   const token = sessionStorage.getItem("token")
-  const answer = await fetch(path, {headers: token ? {Authorization: `Bearer ${token}`} : {}, cache: "no-store", signal: AbortSignal.timeout(8000), ...options})
-  const text = await answer.text()
+  const unanswered = error => { throw Object.assign(new Error(error.message), {isUnanswered: true}) }
+  const answer = await fetch(path, {headers: token ? {Authorization: `Bearer ${token}`} : {}, cache: "no-store", signal: AbortSignal.timeout(8000), ...options}).catch(unanswered)
+  const text = await answer.text().catch(unanswered)
   if (answer.ok) return text
   let reason = text
   try { reason = JSON.parse(text).error } catch {}
@@ -126,7 +127,7 @@ async function act({verb, body, question}) {
     else if (REPAIRS.some(part => part.verb === verb)) say(await repair(verb, JSON.parse(body)))
     else say(await change(verb, JSON.parse(body)))
   } catch (error) {
-    say(error.status ? error.message : "The node did not answer. The request may have taken effect.", true)
+    say(error.status ? error.message : `${error.isUnanswered ? "The node did not answer" : `This page has failed: ${error}`}. The request may have taken effect.`, true)
   }
   latest.busy = false
   for (const scan of [route, ...errorCounts.values()]) scan.due = 0
@@ -205,6 +206,7 @@ function failed(error) {
     showVerdict("warn", sent ? "This token is not valid" : "This node asks for a token", "Enter a token with the role read, or operate to change tasks. Or run coterie ui, with --data on the node's host, or with your --token-file.")
     if ($("login").hidden) { $("login").hidden = false; $("token").focus() }
   } else if (error.status) showVerdict("bad", "The node refuses to answer", error.message)
+  else if (!error.isUnanswered) showVerdict("bad", "This page has failed", `${error}. The data below may be old. Reload the page, or run coterie status.`)
   else showVerdict("bad", `${location.host} does not answer`, latest.at ? `Trying again. The data below is from ${clock(latest.at)}.` : "Trying again. Other nodes of the cluster have the same page.")
 }
 

@@ -141,6 +141,18 @@ def test_the_page_asks_for_a_token(browser: Browser, guarded: HttpServer) -> Non
 
 @pytest.mark.long
 @in_a_browser
+def test_the_page_does_not_blame_the_node_for_an_error_of_its_script(browser: Browser, guarded: HttpServer) -> None:
+    browser.open(f"http://127.0.0.1:{guarded.port}/#token={TOKEN}")
+    browser.wait_for("The cluster is healthy", "h1")
+    browser.run("void (JSON.parse = () => { throw new TypeError('planted') })")
+    browser.wait_for("This page has failed", "h1")
+    assert "TypeError: planted" in browser.text("#verdict")
+    browser.run("void act({verb: 'retry', body: '{}'})")
+    browser.wait_for("This page has failed: TypeError: planted", "#outcome")
+
+
+@pytest.mark.long
+@in_a_browser
 def test_the_page_of_clusterctl_ui_needs_no_token_from_its_user(browser: Browser, served: int) -> None:
     browser.open(f"http://127.0.0.1:{served}/#token=for-the-page")
     browser.wait_for("The cluster is healthy", "h1")
