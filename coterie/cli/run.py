@@ -13,7 +13,6 @@ import difflib
 import faulthandler
 import gc
 import importlib
-import io
 import logging
 import os
 import re
@@ -322,8 +321,8 @@ def stop_signals(over: threading.Event, manager: ServiceManager, log: Log) -> It
             over.set()
         os.close(reading)
 
-    listener = threading.Thread(target=listen, name="cli-signals", daemon=True)
-    listener.start()
+    # With `own_thread`, a forked child would end its listener, and so remove the pipe from the epoll that eventlet shares with the parent.
+    threading.Thread(target=listen, name="cli-signals", daemon=True).start()
     numbers = [signal.SIGTERM, signal.SIGINT]
     if signal.getsignal(signal.SIGHUP) is signal.SIG_DFL:  # `nohup` ignores it, and an application may have a handler.
         numbers.append(signal.SIGHUP)
@@ -335,8 +334,7 @@ def stop_signals(over: threading.Event, manager: ServiceManager, log: Log) -> It
         signal.set_wakeup_fd(before)
         for number, handler in handlers.items():
             signal.signal(number, handler)
-        io.FileIO(writing, "w").close()  # gevent postpones `os.close` until its next event, which may never come.
-        listener.join()
+        os.close(writing)  # Nothing waits for the listener to end, because a forked child may keep the pipe open.
 
 
 def _leave_to_listener(number: int, frame: object) -> None:

@@ -94,23 +94,19 @@ def private_loop() -> Iterator[None]:
 
 
 class _Handover(Executor):
-    """Passes one call to a thread that waits for it."""
-
-    def __init__(self) -> None:
-        self.call = Future[Callable[[], Any]]()
-        self.done = Future[None]()
-        self.done.set_running_or_notify_cancel()
+    """Returns each call as its own result, so that another thread can make it."""
 
     def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
-        self.call.set_result(partial(function, *args, **kwargs))
-        return self.done
+        future = Future[Any]()
+        future.set_result(partial(function, *args, **kwargs))
+        return future
 
 
 def call_async[T](function: Callable[..., Awaitable[T]], /, *args: object, **kwargs: object) -> T:
     """Call a function through asgiref's `async_to_sync`, on a private loop.
 
-    A loop that asgiref starts would be visible to other greenlets. But inside `sync_to_async`, it uses the loop that awaits the call.
-    So a private loop awaits a `sync_to_async` whose executor is the current greenlet.
+    A loop that asgiref starts would be visible to other greenlets. But inside `sync_to_async`, it uses the loop that has submitted the call.
+    So a private loop submits such a call, and the current greenlet makes it.
     """
     sync: Any = sys.modules["asgiref.sync"]
     if not green.patcher():
@@ -119,38 +115,44 @@ def call_async[T](function: Callable[..., Awaitable[T]], /, *args: object, **kwa
 
     async def awaited() -> T:
         nonlocal has_ended
-        ours = asyncio.all_tasks()
         try:
             return await function(*args, **kwargs)
         finally:
             # The function's other tasks end here, while the caller still runs their queries.
-            leftovers = asyncio.all_tasks() - ours
+            leftovers = asyncio.all_tasks() - {asyncio.current_task()}
             for task in leftovers:
                 task.cancel()
             await asyncio.gather(*leftovers, return_exceptions=True)
             has_ended = True
 
+    def in_caller() -> Any:
+        return context.run(sync.async_to_sync(awaited))
+
     def run_loop() -> None:
         try:
-            with private_loop():
-                asyncio.run(in_caller())
+            with private_loop(), asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+                # This task ends before the function begins, since the function may cancel or await all other tasks of its loop.
+                submitted = runner.run(sync.sync_to_async(in_caller, thread_sensitive=False, executor=_Handover())())
+                loop = runner.get_loop()
+                loop.call_soon(call.set_result, submitted)
+                loop.run_until_complete(asyncio.wrap_future(returned, loop=loop))
         except BaseException as error:  # noqa: BLE001 - The futures pass the error to the caller.
             closed.set_exception(error)
-            if not handover.call.done():
-                handover.call.set_exception(error)
+            if not call.done():
+                call.set_exception(error)
         else:
             closed.set_result(None)
 
-    handover = _Handover()
+    call = Future[Callable[[], T]]()
+    returned = Future[None]()
     closed = Future[None]()
     context = contextvars.copy_context()
-    in_caller = sync.sync_to_async(sync.async_to_sync(awaited), thread_sensitive=False, executor=handover, context=context)
-    forks.own_thread("coterie/async-to-sync", run_loop).start()
     try:
+        forks.own_thread("coterie/async-to-sync", run_loop).start()
         with private_loop():  # The caller needs a scope too, since asgiref and Django refuse it while they see the loop of an async view.
-            return cast(T, handover.call.result()())
+            return call.result()()
     finally:
-        handover.done.set_result(None)
+        returned.set_result(None)
         for variable, value in context.items():  # The caller sees the function's variables, as after a plain `async_to_sync`.
             variable.set(value)
         if has_ended:  # Skip the wait after an interruption, because the function may be blocked on a query in this greenlet.

@@ -357,6 +357,34 @@ def test_a_hidden_event_loop_shares_variables_and_queries_with_its_caller(tmp_pa
     assert output_of(tmp_path, PATCH + LIKE_ASGIREF, library) == "['de', True, 'acme'] {None}\n"
 
 
+ALONE_ON_ITS_LOOP = """
+patch()
+import asyncio, asgiref.sync, django.db
+from coterie import Cluster
+from coterie.testing import eager
+
+def as_in_asgiref_3_8(function, *, thread_sensitive=True, executor=None):
+    return asgiref.sync.SyncToAsync(function, thread_sensitive, executor)
+
+if sys.argv[2] == "old":
+    asgiref.sync.sync_to_async = as_in_asgiref_3_8
+django.conf.settings.configure()
+cluster = Cluster(SETTINGS, data_dir="data")
+
+@cluster.task(name="others", retries=0)
+async def others() -> int:
+    return len(asyncio.all_tasks() - {asyncio.current_task()})  # A function may cancel these tasks, or wait for them.
+
+with eager(cluster):
+    print(others.enqueue().result())
+"""
+
+
+@pytest.mark.parametrize("asgiref", ["installed", "old"])
+def test_a_hidden_event_loop_has_only_the_task_of_its_function(tmp_path, asgiref):
+    assert output_of(tmp_path, PATCH + ALONE_ON_ITS_LOOP, "gevent", asgiref) == "0\n"
+
+
 ASYNC_WORKER = """
 patch()
 import asyncio
@@ -376,12 +404,37 @@ async def ask(run):
 """
 
 
+def output_of_worker(directory, source, library):
+    (directory / "app.py").write_text((PATCH + source).replace("sys.argv[1]", repr(library)).replace("SETTINGS", SETTINGS))
+    with running(directory, sys.executable, "-m", "coterie.cli", "worker", "app:cluster") as worker:
+        assert worker.wait(PATIENCE) == 0
+    return (directory / "stdout").read_text()
+
+
 @pytest.mark.parametrize("library", ["gevent", pytest.param("eventlet", marks=pytest.mark.long)])
 def test_the_command_worker_hides_the_event_loop_of_an_async_cluster(tmp_path, library):
-    (tmp_path / "app.py").write_text((PATCH + ASYNC_WORKER).replace("sys.argv[1]", repr(library)).replace("SETTINGS", SETTINGS))
-    with running(tmp_path, sys.executable, "-m", "coterie.cli", "worker", "app:cluster") as worker:
-        assert worker.wait(PATIENCE) == 0
-    assert (tmp_path / "stdout").read_text() == "False\n"
+    assert output_of_worker(tmp_path, ASYNC_WORKER, library) == "False\n"
+
+
+FORKING_WORKER = """
+import multiprocessing
+from coterie import Cluster
+
+cluster = Cluster(SETTINGS, data_dir="data")
+
+@cluster.job()
+def fork(run):
+    multiprocessing.get_context("fork").Process(target=time.sleep, args=(600,), daemon=True).start()
+    os.kill(os.getpid(), signal.SIGTERM)
+    run.stopping.wait()
+    print("stopped")
+"""
+
+
+@pytest.mark.parametrize("library", ["none", "gevent"])
+def test_a_forked_child_does_not_keep_the_command_worker_from_stopping(tmp_path, library):
+    patching = "" if library == "none" else "patch()"
+    assert output_of_worker(tmp_path, patching + FORKING_WORKER, library) == "stopped\n"
 
 
 CHILD_GREENLETS = """
