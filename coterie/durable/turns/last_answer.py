@@ -1,6 +1,6 @@
-"""Reads the answer of an ask that was open when an error ended its method.
+"""Reads the outcome of an ask or a step that an error has kept from its method.
 
-Pure code. The answer decides only whether the message needs a letter.
+Pure code. The outcome decides only whether the message needs a letter or a warning.
 """
 
 from __future__ import annotations
@@ -17,22 +17,23 @@ ANSWER_PATIENCE: Final = 1.0  # The error waits so many seconds for these answer
 
 
 class LastAnswer:
-    """Notes in a wait whether its callee has refused.
+    """Notes in a wait whether it has succeeded, or its callee has refused.
 
     Attributes:
         request: The turn reads its outcome for as long as it is open.
     """
 
-    def __init__(self, wait: Tracked, start: Asked) -> None:
+    def __init__(self, wait: Tracked) -> None:
         self._wait = wait
         self.arrived: LightFuture[None] = LightFuture()
-        self.request = Asked(start.ask, start.meaning)
-        self.request.is_open = True
+        self.request = wait.new_request()
         self.request.owner = self
 
     def answered(self, wait: Wait, outcome: Output) -> None:
         self.request.is_open = False
-        self._wait.is_refused = outcome.kind == "error" and is_deliberate(error_for(self.request.ask, outcome))
+        self._wait.has_succeeded = outcome.kind != "error"
+        if isinstance(self.request, Asked):
+            self._wait.is_refused = outcome.kind == "error" and is_deliberate(error_for(self.request.ask, outcome))
         self.arrived.set(None)
 
     def has_woken(self, wait: Wait) -> None:

@@ -130,6 +130,7 @@ class TaskWaits(RetriedWaits):
             return
         if wait in self._stopped:
             del self._stopped[wait]
+            wait.has_succeeded = outcome.kind != "error"
             self._move(wait, TrackedPhase.HELD if self._open.get(wait.id) is wait else TrackedPhase.ENDED)
             self._release_end()
         elif is_counted:

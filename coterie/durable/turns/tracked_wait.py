@@ -8,7 +8,7 @@ import math
 from collections.abc import Callable, Iterator
 from enum import IntEnum, auto
 
-from coterie.durable.turns.asks import Asked, Beginning, NodeWaitStart, Wait
+from coterie.durable.turns.asks import Asked, Beginning, NodeWaitStart, StepStart, Wait
 from coterie.state.durable.journal_values import EventKind, MarkKind, PathEvent
 from coterie.state.durable.messages import Output
 
@@ -48,6 +48,7 @@ class Tracked:
         self.failure: tuple[MarkKind, Output] | None = None
         self.has_woken = False  # The method's task sets this without the turn's lock, when it continues with the outcome.
         self.has_begun = False  # Whether this attempt or an earlier one has begun the wait.
+        self.has_succeeded = False  # Whether its result is known to exist, even if the method has not got that.
         self.is_refused = False  # Whether its step or callee has raised a deliberate error, even if the method has not got that.
         self.earlier_waits = 0  # The number of waits for which the method had asked when it got the outcome.
         self.began_at = 0.0  # When this attempt has asked for the wait.
@@ -106,6 +107,24 @@ class Tracked:
         """When the wait may end at the earliest. An answer or a signal may come at once."""
         is_sleep = isinstance(self.start, NodeWaitStart) and self.start.wanted.kind is EventKind.SLEEP
         return self.next_time if is_sleep or self.phase is TrackedPhase.POSTPONED else -math.inf
+
+    def new_request(self) -> Beginning:
+        """Return an open copy of `start`, which needs an owner."""
+        start = self.start
+        request: Beginning
+        if isinstance(start, Asked):
+            request = Asked(start.ask, start.meaning)
+        elif isinstance(start, NodeWaitStart):
+            request = NodeWaitStart(start.wanted)
+            request.step = start.step
+            request.meaning = start.meaning
+            request.signal_id = start.signal_id
+            request.uses_queue = start.uses_queue
+        else:
+            request = StepStart(start.name)
+            request.step = start.step
+        request.is_open = True
+        return request
 
     @property
     def beginning(self) -> PathEvent:

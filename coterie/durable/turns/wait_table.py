@@ -183,21 +183,8 @@ class WaitTable:
 
     def _new_request(self, wait: Tracked, phase: TrackedPhase, mark_id: bytes = b"") -> Beginning:
         self._move(wait, phase)
-        start = wait.start
-        request: Beginning
-        if isinstance(start, Asked):
-            request = Asked(start.ask, start.meaning)
-        elif isinstance(start, NodeWaitStart):
-            request = NodeWaitStart(start.wanted)
-            request.step = start.step
-            request.meaning = start.meaning
-            request.signal_id = start.signal_id
-            request.uses_queue = start.uses_queue
-        else:
-            request = StepStart(start.name)
-            request.step = start.step
+        request = wait.new_request()
         request.mark_id = mark_id
-        request.is_open = True
         request.owner = self
         wait.request = request
         self._requests[request] = wait
@@ -207,6 +194,7 @@ class WaitTable:
         self._move(wait, TrackedPhase.READY)
         self._limited.pop(wait, None)
         wait.outcome = outcome
+        wait.has_succeeded = isinstance(outcome, Output)
         if isinstance(wait.start, NodeWaitStart) and isinstance(outcome, Output):
             wait.start.note_end(outcome)
 

@@ -134,6 +134,7 @@ class RetriedWaits(LeavingWaits):
             self._running.pop(wait, None)
         else:
             self._leave_function(wait, awaited)
+            wait.has_succeeded = True
             self._allowance.result_bytes += size_of(result)
             if self._recorder.store_result(awaited.start.step, result):
                 self._take_result(wait, result)

@@ -147,6 +147,10 @@ class Waits(OvertakenWaits):
         """Return the work that a wait's error leaves behind, if it ends the message."""
         if not is_refusal(error) or self.is_own_cancel(error) or not self._was_surprised_by(error):
             return []
+        return self._work_beside(error)
+
+    def _work_beside(self, error: BaseException) -> list[Tracked]:
+        """Return the waits that may have had an effect, except the error's own."""
         causes = {id(each) for each in ungrouped(error)}
         begun = (each for each in self._tracked.values() if each.has_begun and has_effect(each.start))
         return [each for each in begun if not each.is_refused and id(each.outcome) not in causes]
@@ -160,8 +164,8 @@ class Waits(OvertakenWaits):
         return listed(describe_wait(each.start) for each in self._tracked.values() if has_effect(each.start))
 
     def describe_finished(self) -> str:
-        """Name those that have succeeded."""
-        finished = [each.start for each in self._tracked.values() if isinstance(each.outcome, Output)]
+        """Name those that have succeeded, even if the method has not got their results."""
+        finished = [each.start for each in self._tracked.values() if each.has_succeeded]
         return listed(describe_wait(each) for each in finished if has_effect(each))
 
     def remark_on(self, error: BaseException) -> str:
@@ -592,11 +596,16 @@ class Waits(OvertakenWaits):
             self._read_last_answers(event)
 
     def _read_last_answers(self, event: MethodEnded) -> None:
-        """Find out whether the open asks are refused too, if a letter depends on that."""
-        message = self._turn.current
-        waits = self._not_undone_by(event.error) if self.failure is None and message is not None and message.asks else []
-        if not any(isinstance(each.outcome, Output) for each in waits):
-            self._last_answers = [LastAnswer(each, each.start) for each in waits if isinstance(each.start, Asked)]
+        """Read the outcomes that only the journal has, if a report depends on them."""
+        if self.failure is not None or (message := self._turn.current) is None:
+            return
+        if self.is_own_cancel(event.error):
+            waits = self._work_beside(event.error)
+        else:
+            waits = self._not_undone_by(event.error) if message.asks else []
+        if not any(each.has_succeeded for each in waits):
+            stored = {each.id for each in self._cursor.entries.values() if each.size}
+            self._last_answers = [LastAnswer(each) for each in waits if each.start.is_ask or each.start.entry_id in stored]
             for answer in self._last_answers:
                 event.answers.append(answer.arrived)
                 self._turn.read_outcome(answer.request)
