@@ -41,6 +41,12 @@ class Call(Protocol):
     def is_open(self) -> bool: ...
 
 
+def _peek_error(task: asyncio.Task[Any]) -> object:
+    """Return the error of a task, None without one, or True if that is unknown."""
+    # `task.exception()` would keep asyncio from logging an error that nobody retrieves.
+    return getattr(task, "_exception", True)
+
+
 class CallBranches:
     """The tasks of one call. Create it in the call's own task.
 
@@ -83,8 +89,7 @@ class CallBranches:
             task.add_done_callback(self._note_end, context=Context())
 
     def _note_end(self, task: asyncio.Task[Any]) -> None:
-        # `task.exception()` would keep asyncio from logging an error that nobody retrieves.
-        error = getattr(task, "_exception", True)
+        error = _peek_error(task)
         if task.cancelled() or error is not None:
             self.orphans.may_exist = True
         if isinstance(error, Exception) and not isinstance(error, TimeoutError):
@@ -96,9 +101,10 @@ class CallBranches:
         """Return a `CallCancelled` that no task has caught since the method returned."""
         for _, tasks in self.late_failures or ():
             for task in tasks:
-                if task.done() and not task.cancelled() and (error := task.exception()) is not None:
+                if isinstance(error := _peek_error(task), BaseException):
                     parts = list(ungrouped(error))  # A task group wraps the error.
                     if all(isinstance(each, CallCancelled) for each in parts):
+                        task.exception()  # The call ends with this error, so asyncio must not log it.
                         return parts[0]
         return None
 

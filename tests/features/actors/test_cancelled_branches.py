@@ -1,6 +1,7 @@
 """A cancel reaches one branch of a coroutine. The work and the errors of its other branches don't vanish with the message."""
 
 import asyncio
+import gc
 import threading
 
 import pytest
@@ -146,3 +147,43 @@ def test_the_next_process_finds_the_outcome_of_a_task_that_has_ended_after_the_c
     order.world.start(order.story)
     letters, warnings = order.end()
     assert (letters, len(warnings)) == (reports, reports)
+
+
+def test_a_cancel_after_the_return_leaves_the_error_of_another_branch_in_the_log(node, caplog):
+    world = World(node, is_async=True)
+    has_returned = threading.Event()
+    has_failed = threading.Event()
+    branches = set()
+
+    def decline() -> None:
+        assert has_returned.wait(TIMEOUT)
+        raise Declined
+
+    async def check(call) -> None:
+        try:
+            await call.node.step("check", decline)
+        except Declined:
+            has_failed.set()
+            raise LookupError("a bug in the branch") from None
+
+    async def hang() -> None:
+        await asyncio.Event().wait()
+
+    async def story(call):
+        for task in map(asyncio.create_task, [call.node.step("hang", hang), check(call)]):
+            branches.add(task)
+            task.add_done_callback(branches.discard)
+        await call.step("accept")
+        has_returned.set()
+
+    def is_logged():
+        gc.collect()  # asyncio logs the error when it frees the task.
+        return "a bug in the branch" in caplog.text
+
+    world.start(story)
+    answer = world.submit()
+    assert has_failed.wait(TIMEOUT)
+    assert world.address().cancel() == "requested"
+    with pytest.raises(CallCancelled):
+        answer.get(timeout=TIMEOUT)
+    eventually(is_logged)
