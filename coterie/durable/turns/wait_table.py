@@ -71,7 +71,7 @@ class WaitTable:
     Attributes:
         open: The waits whose outcomes have not been released.
         held: What the call gets as soon as it has a slot.
-        running: The steps that have begun, and whose functions have not ended.
+        running: The steps that have begun, and whose functions run or whose results wait for room in a batch.
         failure: The error with which the attempt fails, however its method ends. Nothing further begins then, and each wait raises
             `AttemptEnded` once the running steps have ended.
         has_withheld_step: Whether the turn is closing, and has kept a wait from beginning. The turn then abandons the call.
@@ -98,7 +98,8 @@ class WaitTable:
         self._may_idle = False  # Whether any wait has been in a phase of `_IDLE`. Steps that succeed never are.
         self._requests: dict[Wait, Tracked] = {}  # The waits that have a `request`, by that request.
         self._open_asks: dict[bytes, int] = {}  # This counts the open asks by their entry, which asks with a `message_id` share.
-        # The steps from the phase STARTING on whose function has not ended. A thread outlasts a wait that the method has stopped.
+        # The steps from the phase STARTING on, until their function has failed or their result has joined a batch.
+        # A thread outlasts a wait that the method has stopped.
         self._running: dict[Tracked, None] = {}
         self._due: dict[Tracked, Output | BaseException] = {}  # What `release` hands out next: an outcome, or `RUN`.
         self._released: Tracked | None = None

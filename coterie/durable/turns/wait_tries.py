@@ -11,6 +11,7 @@ from typing import Final
 
 from coterie.actors.deliberate import is_deliberate
 from coterie.actors.errors import InvalidRequest, Retry, describe
+from coterie.actors.runtime import LightFuture
 from coterie.actors.runtime.durations import LONGEST
 from coterie.actors.runtime.durations import seconds as to_seconds
 from coterie.durable.encoding.failures import deliberate
@@ -52,6 +53,8 @@ class RetriedWaits(LeavingWaits):
         self._deadlines = Alarms()  # The ends of `give_up_after`.
         self._is_cancelled = cursor.path.is_cancelled or cursor.path.is_requested
         self._cancelling: Tracked | None = None  # The step whose coroutine is being interrupted for a cancel.
+        # The results of these steps wait for room in a batch. Each future is resolved once its result has joined one.
+        self._queued: dict[Tracked, LightFuture[None]] = {}
 
     # -- trying a wait --------------------------------------------------------------------------------------------------------------
 
@@ -131,7 +134,8 @@ class RetriedWaits(LeavingWaits):
         """Take the result of a step. None: its task has left it without one."""
         wait = self._tracked[awaited.start]
         if result is None:
-            self._running.pop(wait, None)
+            if wait not in self._queued:
+                self._running.pop(wait, None)
         else:
             self._leave_function(wait, awaited)
             wait.has_succeeded = True
@@ -139,6 +143,8 @@ class RetriedWaits(LeavingWaits):
             if self._recorder.store_result(awaited.start.step, result):
                 self._take_result(wait, result)
             else:
+                self._running[wait] = None  # The step would run again if the attempt ended now.
+                self._queued[wait] = LightFuture()
                 self._recorder.queue_result(awaited.start.step, result, partial(self._take_queued_result, wait, result))
         self._advance()
 
@@ -150,9 +156,16 @@ class RetriedWaits(LeavingWaits):
         self._set_ready(wait, result)
 
     def _take_queued_result(self, wait: Tracked, result: Output) -> None:
+        self._running.pop(wait, None)
+        self._queued.pop(wait).set(None)
         self._take_result(wait, result)
         self._advance()
         self._turn.follow_waits()
+
+    def _drop_results(self) -> None:
+        self._recorder.drop_results()
+        while self._queued:
+            self._queued.popitem()[1].set(None)
 
     def _fail_step(self, wait: Tracked, event: StepFailed) -> None:
         self._leave_function(wait, event.wait)

@@ -593,6 +593,7 @@ class Waits(OvertakenWaits):
             self._hold_end(event.ended)
         else:
             self._has_method_ended = self._is_ending = True
+            event.steps.extend(self._queued.values())
             self._read_last_answers(event)
 
     def _read_last_answers(self, event: MethodEnded) -> None:
@@ -746,7 +747,7 @@ class Waits(OvertakenWaits):
         """Fail the open waits. The cluster keeps the asks for the next attempt."""
         self._note_woken()
         self._has_method_ended = self._is_ending = True
-        self._recorder.drop_results()
+        self._drop_results()
         self._showing.store()
         for answer in self._last_answers:
             answer.request.is_open = False

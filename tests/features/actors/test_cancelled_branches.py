@@ -19,8 +19,9 @@ class Declined(HandlerFailed):
 
 
 @pytest.fixture
-def node():
+def node(monkeypatch):
     """Each test has its own node, because the status shows only the first warnings."""
+    monkeypatch.setattr("coterie.durable.running.instance.ANSWER_PATIENCE", TIMEOUT)  # A busy machine may need over 1 s for one read.
     with LocalCluster(1, request_timeout=TIMEOUT) as cluster:
         yield cluster["n1"]
 
@@ -147,6 +148,90 @@ def test_the_next_process_finds_the_outcome_of_a_task_that_has_ended_after_the_c
     order.world.start(order.story)
     letters, warnings = order.end()
     assert (letters, len(warnings)) == (reports, reports)
+
+
+@JOINS
+@pytest.mark.parametrize("ending", ["cancel", "bug"])
+def test_no_charge_repeats_whose_result_had_to_wait_for_room_in_a_commit(node, join, ending):
+    world = World(node, is_async=True)
+    numbers = list(range(8))
+    begun = []
+    has_raised = threading.Event()
+
+    def charge(number: int) -> str:
+        begun.append(number)
+        assert has_raised.wait(TIMEOUT)
+        return "paid" * 150_000
+
+    async def wait(call) -> None:
+        await call.wait_for("go")
+        if world.runs["ada"] == 1:
+            raise LookupError("a bug in the branch")
+
+    async def story(call):
+        try:
+            await join(wait(call), *(call.node.step(f"charge {each}", charge, each) for each in numbers))
+        except* CallCancelled, LookupError:
+            if not has_raised.is_set():
+                has_raised.set()
+                raise
+        await call.step("end")
+
+    world.start(story)
+    address = world.send()
+    eventually(lambda: len(begun) == len(numbers))
+    if ending == "cancel":
+        assert address.cancel() == "requested"
+        node.requeue(eventually(lambda: node.dead_letters().letters[0]).letter)
+    else:
+        address.signal("go", True)
+    eventually(lambda: world.done)
+    assert sorted(begun) == numbers
+
+
+@JOINS
+def test_an_error_waits_for_the_results_that_already_wait_for_room(node, join):
+    world = World(node, is_async=True)
+    numbers = list(range(8))
+    begun = []
+    all_have_begun = asyncio.Event()
+
+    async def charge(number: int) -> str:
+        begun.append(number)
+        if len(begun) == len(numbers):
+            all_have_begun.set()
+        await all_have_begun.wait()
+        return "paid" * 150_000
+
+    async def pay(call, number) -> None:
+        await call.node.step(f"charge {number}", charge, number)
+        if world.runs["ada"] == 1:
+            raise LookupError("a bug in the branch")
+
+    async def story(call):
+        await join(*(pay(call, each) for each in numbers))
+        await call.step("end")
+
+    world.start(story)
+    world.send()
+    eventually(lambda: world.done)
+    assert sorted(begun) == numbers
+
+
+def test_a_callee_that_never_answers_does_not_hold_the_cancelled_message(cluster):
+    bank = World(cluster, is_async=True)
+    world = World(cluster, is_async=True)
+
+    async def story(call):
+        await gather(call.sleep("nap", "1h"), call.node.actor_named(bank.name, bank.cls, key="ada").ask(bank.cls.run, "ada"))
+
+    bank.start(lambda call: call.sleep("nap", "1h"))
+    world.start(story)
+    address = world.send()
+    eventually(lambda: bank.runs)
+    assert address.cancel() == "requested"
+    eventually(lambda: not world.status.waiting)
+    assert world.status.dead_letters == 0
 
 
 def test_a_cancel_after_the_return_leaves_the_error_of_another_branch_in_the_log(node, caplog):
