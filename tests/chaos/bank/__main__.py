@@ -9,7 +9,7 @@ methods. One hop goes through a topic, and the others through mailboxes. Its 13 
 turn, or the leader.
 
 The money must add up exactly, and each node must have each published record once and in order. Every reply must agree with those records
-and the final state. No node may need over 250 MiB.
+and the final state. No node may hold over 160 MiB of anonymous memory before a fault, or at the end.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from tests.chaos.remote import NODES, PATIENCE
 from tests.support.networks import missing_requirement
 from tests.support.waiting import eventually
 
-MOST_MEBIBYTES: Final = 250
+MOST_MEBIBYTES: Final = 160  # docs/operate/sizing.md allows so much for a node.
 ALL_SENDERS: Final = SENDERS * len(MACHINES)
 SHORT: Final = 2.0  # seconds in which the others elect a leader
 LONG: Final = TTL + 2.0  # seconds in which a turn passes on, so that the earlier instance returns beside its successor

@@ -36,7 +36,7 @@ class Bank(Stage):
         super().__init__(directory, network)
         self.environment["COTERIE_REQUEST_TIMEOUT"] = "30"  # the client starts together with the nodes
         self.paused_nodes: list[int] = []
-        self.peak = 0.0  # MiB of the largest node, with mapped files
+        self.peak = 0.0  # MiB of the largest node, without the pages of its files, which the system can drop
         self.allow(0)
 
     def command(self, machine: str, *arguments: str, **variables: str) -> tuple[str, ...]:
@@ -94,10 +94,10 @@ class Bank(Stage):
     # -- observations -----------------------------------------------------------------------------------------------------------------
 
     def measure(self) -> None:
-        """Note the peak memory of the nodes. Call it before any of them ends."""
+        """Note the memory of the nodes. Call it before any of them ends."""
         for host in NODES:
             with contextlib.suppress(FileNotFoundError):  # the host has no node just now
-                self.peak = max(self.peak, mebibytes(node_of(self.directory / host), "VmHWM"))
+                self.peak = max(self.peak, mebibytes(node_of(self.directory / host), "RssAnon"))
 
     def holder(self, account: str) -> str:
         lines = (line for path in self.directory.glob("*.history") for line in complete_lines(path))
