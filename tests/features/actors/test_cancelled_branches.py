@@ -7,6 +7,7 @@ import threading
 import pytest
 
 from coterie import CallCancelled, Cluster, HandlerFailed
+from coterie.durable.call.branches import LEAD_PASSES
 from coterie.testing import LocalCluster
 from tests.support.waiting import TIMEOUT, eventually
 from tests.support.waiting_calls import World
@@ -236,12 +237,12 @@ def test_a_callee_that_never_answers_does_not_hold_the_cancelled_message(cluster
 
 def test_a_cancel_after_the_return_leaves_the_error_of_another_branch_in_the_log(node, caplog):
     world = World(node, is_async=True)
-    has_returned = threading.Event()
+    awaits_branches = threading.Event()
     has_failed = threading.Event()
     branches = set()
 
     def decline() -> None:
-        assert has_returned.wait(TIMEOUT)
+        assert awaits_branches.wait(TIMEOUT)
         raise Declined
 
     async def check(call) -> None:
@@ -254,12 +255,22 @@ def test_a_cancel_after_the_return_leaves_the_error_of_another_branch_in_the_log
     async def hang() -> None:
         await asyncio.Event().wait()
 
+    async def outlast_return() -> None:
+        # The call looks for failed branches in its first passes after the return. Such an error would fail it before the cancel.
+        for _ in range(4 * LEAD_PASSES):
+            await asyncio.sleep(0)
+        awaits_branches.set()
+
+    def start(branch) -> None:
+        task = asyncio.create_task(branch)
+        branches.add(task)
+        task.add_done_callback(branches.discard)
+
     async def story(call):
-        for task in map(asyncio.create_task, [call.node.step("hang", hang), check(call)]):
-            branches.add(task)
-            task.add_done_callback(branches.discard)
+        start(call.node.step("hang", hang))
+        start(check(call))
         await call.step("accept")
-        has_returned.set()
+        start(outlast_return())
 
     def is_logged():
         gc.collect()  # asyncio logs the error when it frees the task.
