@@ -91,7 +91,10 @@ async def _join(branches: CallBranches) -> None:
     branches.stop_orphans()
     branches.overtaking.give_up()
     while True:
+        earlier_failures = len(branches.late_failures)
         await _settle(branches)
+        if len(branches.late_failures) > earlier_failures:  # That error needs its own passes to reach the outermost task.
+            continue
         for wait, tasks in branches.late_failures:
             # The task may have caught the error.
             errors = (each.exception() for each in tasks if each.done() and not each.cancelled())
