@@ -78,9 +78,17 @@ async def _settle(branches: CallBranches | None = None) -> None:
     Raises:
         CallCancelled: It has ended one of the branches since the method returned. Each retry would meet the cancel again.
     """
-    for _ in range(2 * LEAD_PASSES):
+    failures = [] if branches is None or branches.late_failures is None else branches.late_failures
+    known_failures = len(failures)
+    passes = 0
+    while passes < 2 * LEAD_PASSES:
         if branches is None or branches.has_tasks:
             await asyncio.sleep(0)
+        passes += 1
+        # Each error gets the same number of passes, so that its moment doesn't decide what follows.
+        if len(failures) > known_failures:
+            known_failures = len(failures)
+            passes = 0
         # The call must end within the lead of that error. Otherwise other branches would begin waits that no replay reaches.
         if branches is not None and (cancel := branches.find_late_cancel()) is not None:
             raise cancel
@@ -91,10 +99,7 @@ async def _join(branches: CallBranches) -> None:
     branches.stop_orphans()
     branches.overtaking.give_up()
     while True:
-        earlier_failures = len(branches.late_failures)
         await _settle(branches)
-        if len(branches.late_failures) > earlier_failures:  # That error needs its own passes to reach the outermost task.
-            continue
         for wait, tasks in branches.late_failures:
             # The task may have caught the error.
             errors = (each.exception() for each in tasks if each.done() and not each.cancelled())

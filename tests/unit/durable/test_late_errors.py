@@ -1,0 +1,72 @@
+"""An error after the method's return has the same effect, whichever pass of the event loop it comes in."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from coterie import CallCancelled
+from coterie.durable.call.branches import LEAD_PASSES, CallBranches
+from coterie.durable.call.ending import _join
+from tests.unit.durable.test_call_branches import Call
+
+DELAYS = range(5 * LEAD_PASSES)
+
+
+async def pass_loop(passes):
+    for _ in range(passes):
+        await asyncio.sleep(0)
+
+
+async def wait(branches, passes):
+    """Stand in for a step that lasts so many passes."""
+    task = asyncio.current_task()
+    branches.add(task)
+    branches.waiting[task] = beginning = SimpleNamespace(is_orphan=False)
+    await pass_loop(passes)
+    branches.end_wait(task)
+    return beginning
+
+
+async def fail(branches, passes, error):
+    branches.note_failure(asyncio.current_task(), await wait(branches, passes))
+    raise error
+
+
+async def return_beside(branch):
+    branches = CallBranches(_call := Call())
+    branches.add(task := asyncio.create_task(branch(branches)))
+    await pass_loop(1)
+    try:
+        await _join(branches)
+    finally:
+        task.cancel()
+
+
+def test_a_cancel_leaves_its_task_groups_before_the_call_ends():
+    async def nested(branches, depth, delay):
+        branches.add(asyncio.current_task())
+        async with asyncio.TaskGroup() as group:
+            group.create_task(nested(branches, depth - 1, delay) if depth else fail(branches, delay, CallCancelled("cancelled")))
+
+    for delay in DELAYS:
+        with pytest.raises(CallCancelled):
+            asyncio.run(return_beside(lambda branches, delay=delay: nested(branches, 2, 1 + delay)))
+
+
+@pytest.mark.parametrize(("reaction", "is_undone"), [(LEAD_PASSES, True), (3 * LEAD_PASSES, False)])
+def test_a_branch_always_has_the_same_time_to_begin_its_next_step(reaction, is_undone):
+    def run(delay):
+        undone = []
+
+        async def branch(branches):
+            try:
+                await fail(branches, 1 + delay, ValueError())
+            except ValueError:
+                await pass_loop(reaction)
+                undone.append(await wait(branches, 1))
+
+        asyncio.run(return_beside(branch))
+        return bool(undone)
+
+    assert {run(delay) for delay in DELAYS} == {is_undone}
