@@ -5,10 +5,15 @@ The last line of each output is JSON: figures by level for a system, {"rows": [.
 
 from __future__ import annotations
 
+import contextlib
 import json
+import os
+import signal
 import subprocess
 import sys
 from typing import Any, Final, NamedTuple
+
+from benchmarks.hosts import with_descendants
 
 
 class System(NamedTuple):
@@ -73,13 +78,18 @@ NAMES: Final = tuple(system.name for system in ALL)
 def run(system: System, scale: float) -> dict[str, Any]:
     """Run a system. Returns its figures, {"skipped": reason} or {"error": output}."""
     command = [sys.executable, "-m", *system.command, "--scale", str(scale)]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
+        try:
+            output, errors = process.communicate(timeout=max(180.0, system.seconds * scale))
+        except subprocess.TimeoutExpired as error:
+            # Its nodes have sessions of their own, and would slow down the next trials.
+            for pid in with_descendants([process.pid]):
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
+            said = error.stderr.decode(errors="replace") if isinstance(error.stderr, bytes) else (error.stderr or "")
+            return {"error": f"not done after {error.timeout:g} s\n{said}".strip()}
     try:
-        done = subprocess.run(command, capture_output=True, text=True, timeout=max(180.0, system.seconds * scale), check=False)
-    except subprocess.TimeoutExpired as error:
-        said = error.stderr.decode(errors="replace") if isinstance(error.stderr, bytes) else (error.stderr or "")
-        return {"error": f"not done after {error.timeout:g} s\n{said}".strip()}
-    try:
-        figures: dict[str, Any] = json.loads(done.stdout.splitlines()[-1])
+        figures: dict[str, Any] = json.loads(output.splitlines()[-1])
     except IndexError, ValueError:
-        return {"error": (done.stderr or done.stdout).strip() or f"ended with {done.returncode} without output"}
+        return {"error": (errors or output).strip() or f"ended with {process.returncode} without output"}
     return figures

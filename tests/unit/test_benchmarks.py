@@ -19,6 +19,7 @@ from benchmarks.open_loop import OpenLoop, Outcome, check_effects
 from benchmarks.rows import Row, number, ratio
 from benchmarks.summary import summarize
 from coterie import DeadlineExceeded, Indeterminate, Overloaded
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.ci
 
@@ -156,6 +157,22 @@ def test_json_output_has_the_machine_figures_and_targets(tmp_path: Path) -> None
 def test_failing_system_is_reported_with_its_error_output() -> None:
     figures = trials.run(trials.System("broken", ("benchmarks.no_such_module",)), scale=0.001)
     assert "No module named benchmarks.no_such_module" in figures["error"]
+
+
+def test_trial_that_runs_out_of_time_leaves_no_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "hanging.py").write_text(
+        "import subprocess\nsubprocess.run(['flock', 'lock', 'sh', '-c', 'touch started; exec sleep 60'], start_new_session=True)\n"
+    )
+    monkeypatch.chdir(tmp_path)
+
+    def time_out(process: subprocess.Popen[str], timeout: float) -> None:
+        eventually((tmp_path / "started").exists)
+        raise subprocess.TimeoutExpired(process.args, timeout, stderr=b"warming up")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(subprocess.Popen, "communicate", lambda process, *_, timeout: time_out(process, timeout))
+        assert trials.run(trials.System("hanging", ("hanging",)), scale=1) == {"error": "not done after 300 s\nwarming up"}
+    subprocess.run(["flock", "--wait", "20", "lock", "true"], check=True)
 
 
 def test_unknown_system_is_refused_with_the_known_names(capsys: pytest.CaptureFixture[str]) -> None:
