@@ -241,6 +241,8 @@ class Passes:
 def execute(part: Part, tree: Path, time_limit: float) -> Result:
     """Run a part's command to its end, or stop it at the time limit."""
     variables = {name: value for name, value in os.environ.items() if name not in SHORTENING}
+    # Many container images set this. Each restarted node would then compile all modules again, and miss the campaign's deadlines.
+    variables.pop("PYTHONDONTWRITEBYTECODE", None)
     began = time.monotonic()
     try:
         # In a session of its own, the command gets Ctrl-C only once, from `stop`. A second one would interrupt its clean-up.

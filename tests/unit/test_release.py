@@ -130,6 +130,11 @@ def test_a_part_runs_all_seeds_whatever_the_caller_has_set(clone: Clone, monkeyp
     assert clone.release([clone.part("a", 'test -z "$COTERIE_TEST_CAMPAIGNS"')]) == (0, ["a"])
 
 
+def test_a_part_keeps_its_bytecode_whatever_the_caller_has_set(clone: Clone, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHONDONTWRITEBYTECODE", "1")
+    assert clone.release([clone.part("a", 'test -z "$PYTHONDONTWRITEBYTECODE"')]) == (0, ["a"])
+
+
 class Selection:
     """The tests that a command of pytest runs."""
 
