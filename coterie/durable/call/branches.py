@@ -47,12 +47,17 @@ def _peek_error(task: asyncio.Task[Any]) -> object:
     return getattr(task, "_exception", True)
 
 
+def _is_timed(wait: Beginning) -> bool:
+    return isinstance(wait, NodeWaitStart) and wait.is_timed
+
+
 class CallBranches:
     """The tasks of one call. Create it in the call's own task.
 
     Attributes:
         waiting: The tasks that are in a step, an ask or a node wait, each with that wait.
         late_failures: The waits that have failed since the method returned, each with the outermost tasks that await it.
+        outcomes: It grows when a step or an ask ends, and with each late failure.
     """
 
     def __init__(self, call: Call) -> None:
@@ -73,6 +78,7 @@ class CallBranches:
         self._fresh_errors = 0  # The number of errors that have left a wait or a task in the latest passes of the loop.
         self._is_stopping_orphans = False  # Whether the turn holds new waits back until it gets `OrphansCancelled`.
         self.late_failures: list[tuple[Beginning, list[asyncio.Task[Any]]]] | None = None
+        self.outcomes = 0
         # After the method has returned, its task awaits this future until these tasks have left their waits.
         self._joining: asyncio.Future[None] | None = None
         self._joined: set[asyncio.Task[Any]] = set()
@@ -107,6 +113,12 @@ class CallBranches:
                         task.exception()  # The call ends with this error, so asyncio must not log it.
                         return parts[0]
         return None
+
+    @property
+    def may_be_cleaning_up(self) -> bool:
+        """Whether a task with a late failure still runs, and is in no further wait."""
+        running = {task for _, tasks in self.late_failures or () for task in tasks if not task.done()}
+        return bool(running) and bool(running.difference(*(chain_of(task) for task, _ in self._own_waits())))
 
     def _note_fresh_error(self) -> None:
         def age() -> None:
@@ -158,10 +170,13 @@ class CallBranches:
             self.overtaking.note_error(each for each in reversed(self.waiting.copy().items()) if each[0].get_loop() is self._loop)
         if self.late_failures is not None and not wait.is_orphan:
             self.late_failures.append((wait, [each for each in chain_of(task) if not awaiting([each])]))
+            self.outcomes += 1
 
     def end_wait(self, task: asyncio.Task[Any]) -> None:
         if (wait := self.waiting.pop(task, None)) is not None:
             self.overtaking.note_end(wait)
+            if not _is_timed(wait):
+                self.outcomes += 1
         if task in self._joined:
             self._joined.remove(task)
             if not self._joined:
@@ -177,7 +192,7 @@ class CallBranches:
 
     async def wait_for_work(self) -> bool:
         """Wait for the open steps and asks, or a late cancel. Returns False without any."""
-        working = {task: wait for task, wait in self._own_waits() if not (isinstance(wait, NodeWaitStart) and wait.is_timed)}
+        working = {task: wait for task, wait in self._own_waits() if not _is_timed(wait)}
         if not working:
             return False
         for wait in working.values():

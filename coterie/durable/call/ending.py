@@ -16,6 +16,10 @@ from coterie.durable.turns.wait_errors import CANCEL_LOSERS, describe_wait
 if TYPE_CHECKING:
     from coterie.durable.call.call import ActorCall
 
+# A task whose wait has failed after the return may still be in a `finally` block. Or it has caught the error, and may never end.
+CLEAN_UP_TIME: Final = 1.0  # The seconds for which a call waits for such tasks, in all.
+_CLEAN_UP_POLL: Final = 0.01  # An `await` of the task would let the call leave its process if that task began to sleep.
+
 _AWAITS_ORPHAN: Final = (
     "the method awaits a cancelled task: when it goes on after a failed asyncio.gather, the other tasks of that gather are cancelled; "
     "pass return_exceptions=True to let them finish, or keep that task out of the gather"
@@ -78,16 +82,15 @@ async def _settle(branches: CallBranches | None = None) -> None:
     Raises:
         CallCancelled: It has ended one of the branches since the method returned. Each retry would meet the cancel again.
     """
-    failures = [] if branches is None or branches.late_failures is None else branches.late_failures
-    known_failures = len(failures)
+    outcomes = 0 if branches is None else branches.outcomes
     passes = 0
     while passes < 2 * LEAD_PASSES:
         if branches is None or branches.has_tasks:
             await asyncio.sleep(0)
         passes += 1
-        # Each error gets the same number of passes, so that its moment doesn't decide what follows.
-        if len(failures) > known_failures:
-            known_failures = len(failures)
+        # Each outcome gets the same number of passes, so that its moment doesn't decide what follows.
+        if branches is not None and branches.outcomes > outcomes:
+            outcomes = branches.outcomes
             passes = 0
         # The call must end within the lead of that error. Otherwise other branches would begin waits that no replay reaches.
         if branches is not None and (cancel := branches.find_late_cancel()) is not None:
@@ -98,6 +101,7 @@ async def _join(branches: CallBranches) -> None:
     branches.late_failures = []
     branches.stop_orphans()
     branches.overtaking.give_up()
+    patience = CLEAN_UP_TIME
     while True:
         await _settle(branches)
         for wait, tasks in branches.late_failures:
@@ -107,6 +111,10 @@ async def _join(branches: CallBranches) -> None:
             if isinstance(error, Exception):
                 text = f"{describe_wait(wait)} has failed after the method had returned: {describe(error)}; {CANCEL_LOSERS}"
                 raise InvalidRequest(text) from error
-        if not await branches.wait_for_work():
+        if await branches.wait_for_work():
+            continue
+        if patience <= 0 or not branches.may_be_cleaning_up:
             branches.orphans.cancel()
             return
+        await asyncio.sleep(_CLEAN_UP_POLL)
+        patience -= _CLEAN_UP_POLL

@@ -6,9 +6,10 @@ import threading
 
 import pytest
 
-from coterie import GaveUp, InvalidRequest, Retry
+from coterie import CallCancelled, GaveUp, InvalidRequest, Retry
 from coterie.durable.call.branches import CallBranches
 from coterie.durable.call.loop_timeouts import LoopTimeouts
+from tests.support.waiting import TIMEOUT
 from tests.unit.durable.stories import ASYNC, Courier, Declined, Story, stories
 
 story = stories(*ASYNC, pytest.mark.ci)
@@ -150,6 +151,64 @@ def test_a_step_that_refuses_after_the_method_has_returned_fails_the_call(story)
     with pytest.raises(InvalidRequest, match=r"'charge' has failed after the method had returned.*loser of a race"):
         story.place()
     assert story.ended == 0
+
+
+@pytest.mark.parametrize("depth", [1, 3])
+def test_a_call_waits_for_each_step_that_a_left_task_begins_after_a_gather(story, depth):
+    names = [f"mail {number}" for number in range(30)]
+
+    async def version(order):
+        async def nested(name, depth):
+            await (asyncio.gather(nested(name, depth - 1)) if depth else order.step(name))
+
+        async def work():
+            for name in names:
+                await nested(name, depth)
+
+        order.task = asyncio.create_task(work())
+
+    story.start(version)
+    story.place()
+    assert (story.done, story.ended) == (names, 1)
+
+
+@pytest.mark.parametrize("error", [InvalidRequest, CallCancelled])
+def test_the_clean_up_of_a_left_task_hides_neither_its_error_nor_a_cancel(story, error, monkeypatch):
+    monkeypatch.setattr("coterie.durable.call.ending.CLEAN_UP_TIME", TIMEOUT)
+
+    async def version(order):
+        async def work():
+            try:
+                await order.step("charge")
+                await order.step("mail")
+            finally:
+                await asyncio.sleep(0.05)
+
+        order.task = asyncio.create_task(work())
+
+    story.services.declines.add("mail")
+    helper = story.start(version)
+    with helper.cancel_after("charge") if error is CallCancelled else contextlib.nullcontext(), pytest.raises(error):
+        story.place()
+    assert (story.done, story.ended) == (["charge"], 0)
+
+
+@pytest.mark.parametrize("sleeps", [False, True])
+def test_a_left_task_that_has_caught_its_error_does_not_hold_the_call(story, sleeps, monkeypatch):
+    monkeypatch.setattr("coterie.durable.call.ending.CLEAN_UP_TIME", 3600 if sleeps else 0.05)
+
+    async def version(order):
+        async def work():
+            with contextlib.suppress(Declined):
+                await order.step("charge")
+            await (order.sleep("nap", "1h") if sleeps else asyncio.Event().wait())
+
+        order.task = asyncio.create_task(work())
+
+    story.services.declines.add("charge")
+    story.start(version)
+    story.place()
+    assert story.ended == 1
 
 
 def test_a_loser_that_keeps_failing_names_the_remedy_and_a_cancelled_one_delays_nothing(story):

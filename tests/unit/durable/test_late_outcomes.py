@@ -1,6 +1,7 @@
-"""An error after the method's return has the same effect, whichever pass of the event loop it comes in."""
+"""An outcome after the method's return has the same effect, whichever pass of the event loop it comes in."""
 
 import asyncio
+import contextlib
 from types import SimpleNamespace
 
 import pytest
@@ -10,7 +11,7 @@ from coterie.durable.call.branches import LEAD_PASSES, CallBranches
 from coterie.durable.call.ending import _join
 from tests.unit.durable.test_call_branches import Call
 
-DELAYS = range(5 * LEAD_PASSES)
+DELAYS = range(3 * LEAD_PASSES)
 
 
 async def pass_loop(passes):
@@ -54,19 +55,22 @@ def test_a_cancel_leaves_its_task_groups_before_the_call_ends():
             asyncio.run(return_beside(lambda branches, delay=delay: nested(branches, 2, 1 + delay)))
 
 
-@pytest.mark.parametrize(("reaction", "is_undone"), [(LEAD_PASSES, True), (3 * LEAD_PASSES, False)])
-def test_a_branch_always_has_the_same_time_to_begin_its_next_step(reaction, is_undone):
+@pytest.mark.parametrize("fails", [False, True])
+@pytest.mark.parametrize(("reaction", "goes_on"), [(2 * LEAD_PASSES, True), (2 * LEAD_PASSES + 1, False)])
+def test_a_branch_always_has_the_same_time_to_begin_its_next_step(reaction, goes_on, fails, monkeypatch):
+    monkeypatch.setattr("coterie.durable.call.ending.CLEAN_UP_TIME", 0)
+
     def run(delay):
-        undone = []
+        last_steps = []
 
         async def branch(branches):
-            try:
-                await fail(branches, 1 + delay, ValueError())
-            except ValueError:
-                await pass_loop(reaction)
-                undone.append(await wait(branches, 1))
+            for passes in (1 + delay, 1):
+                with contextlib.suppress(ValueError):
+                    await (fail(branches, passes, ValueError()) if fails else wait(branches, passes))
+            await pass_loop(reaction)
+            last_steps.append(await wait(branches, 1))
 
         asyncio.run(return_beside(branch))
-        return bool(undone)
+        return bool(last_steps)
 
-    assert {run(delay) for delay in DELAYS} == {is_undone}
+    assert {run(delay) for delay in DELAYS} == {goes_on}
