@@ -114,12 +114,6 @@ class CallBranches:
                         return parts[0]
         return None
 
-    @property
-    def may_be_cleaning_up(self) -> bool:
-        """Whether a task with a late failure still runs, and is in no further wait."""
-        running = {task for _, tasks in self.late_failures or () for task in tasks if not task.done()}
-        return bool(running) and bool(running.difference(*(chain_of(task) for task, _ in self._own_waits())))
-
     def _note_fresh_error(self) -> None:
         def age() -> None:
             self._fresh_errors -= 1

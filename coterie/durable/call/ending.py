@@ -16,10 +16,6 @@ from coterie.durable.turns.wait_errors import CANCEL_LOSERS, describe_wait
 if TYPE_CHECKING:
     from coterie.durable.call.call import ActorCall
 
-# A task whose wait has failed after the return may still be in a `finally` block. Or it has caught the error, and may never end.
-CLEAN_UP_TIME: Final = 1.0  # The seconds for which a call waits for such tasks, in all.
-_CLEAN_UP_POLL: Final = 0.01  # An `await` of the task would let the call leave its process if that task began to sleep.
-
 _AWAITS_ORPHAN: Final = (
     "the method awaits a cancelled task: when it goes on after a failed asyncio.gather, the other tasks of that gather are cancelled; "
     "pass return_exceptions=True to let them finish, or keep that task out of the gather"
@@ -101,7 +97,6 @@ async def _join(branches: CallBranches) -> None:
     branches.late_failures = []
     branches.stop_orphans()
     branches.overtaking.give_up()
-    patience = CLEAN_UP_TIME
     while True:
         await _settle(branches)
         for wait, tasks in branches.late_failures:
@@ -111,10 +106,6 @@ async def _join(branches: CallBranches) -> None:
             if isinstance(error, Exception):
                 text = f"{describe_wait(wait)} has failed after the method had returned: {describe(error)}; {CANCEL_LOSERS}"
                 raise InvalidRequest(text) from error
-        if await branches.wait_for_work():
-            continue
-        if patience <= 0 or not branches.may_be_cleaning_up:
+        if not await branches.wait_for_work():
             branches.orphans.cancel()
             return
-        await asyncio.sleep(_CLEAN_UP_POLL)
-        patience -= _CLEAN_UP_POLL

@@ -6,10 +6,9 @@ import threading
 
 import pytest
 
-from coterie import CallCancelled, GaveUp, InvalidRequest, Retry
+from coterie import GaveUp, InvalidRequest, Retry
 from coterie.durable.call.branches import CallBranches
 from coterie.durable.call.loop_timeouts import LoopTimeouts
-from tests.support.waiting import TIMEOUT
 from tests.unit.durable.stories import ASYNC, Courier, Declined, Story, stories
 
 story = stories(*ASYNC, pytest.mark.ci)
@@ -172,31 +171,8 @@ def test_a_call_waits_for_each_step_that_a_left_task_begins_after_a_gather(story
     assert (story.done, story.ended) == (names, 1)
 
 
-@pytest.mark.parametrize("error", [InvalidRequest, CallCancelled])
-def test_the_clean_up_of_a_left_task_hides_neither_its_error_nor_a_cancel(story, error, monkeypatch):
-    monkeypatch.setattr("coterie.durable.call.ending.CLEAN_UP_TIME", TIMEOUT)
-
-    async def version(order):
-        async def work():
-            try:
-                await order.step("charge")
-                await order.step("mail")
-            finally:
-                await asyncio.sleep(0.05)
-
-        order.task = asyncio.create_task(work())
-
-    story.services.declines.add("mail")
-    helper = story.start(version)
-    with helper.cancel_after("charge") if error is CallCancelled else contextlib.nullcontext(), pytest.raises(error):
-        story.place()
-    assert (story.done, story.ended) == (["charge"], 0)
-
-
 @pytest.mark.parametrize("sleeps", [False, True])
-def test_a_left_task_that_has_caught_its_error_does_not_hold_the_call(story, sleeps, monkeypatch):
-    monkeypatch.setattr("coterie.durable.call.ending.CLEAN_UP_TIME", 3600 if sleeps else 0.05)
-
+def test_a_left_task_that_has_caught_its_error_does_not_hold_the_call(story, sleeps):
     async def version(order):
         async def work():
             with contextlib.suppress(Declined):

@@ -57,9 +57,7 @@ def test_a_cancel_leaves_its_task_groups_before_the_call_ends():
 
 @pytest.mark.parametrize("fails", [False, True])
 @pytest.mark.parametrize(("reaction", "goes_on"), [(2 * LEAD_PASSES, True), (2 * LEAD_PASSES + 1, False)])
-def test_a_branch_always_has_the_same_time_to_begin_its_next_step(reaction, goes_on, fails, monkeypatch):
-    monkeypatch.setattr("coterie.durable.call.ending.CLEAN_UP_TIME", 0)
-
+def test_a_branch_always_has_the_same_time_to_begin_its_next_step(reaction, goes_on, fails):
     def run(delay):
         last_steps = []
 
