@@ -113,7 +113,7 @@ class Host:
             order.tell(Order.place, sleeps)
             while [each.name for each in order.waiting_for()] != ["approval"]:
                 time.sleep(IDLE)
-            time.sleep(4 * IDLE)  # The call leaves its process meanwhile.
+            time.sleep(4 * IDLE)  # The call leaves its process meanwhile, unless it lingers.
             began = time.perf_counter()
             order.signal("approval", True)
             times.append(_steps.get() - began)

@@ -8,8 +8,8 @@ import pytest
 
 from coterie import CallCancelled
 from coterie.durable.call.branches import LEAD_PASSES, CallBranches
+from coterie.durable.call.call import ActorCall, Inbox
 from coterie.durable.call.ending import _join
-from tests.unit.durable.test_call_branches import Call
 
 DELAYS = range(3 * LEAD_PASSES)
 
@@ -35,7 +35,9 @@ async def fail(branches, passes, error):
 
 
 async def return_beside(branch):
-    branches = CallBranches(_call := Call())
+    call = ActorCall(object, Inbox(), "", True, print)
+    call.main_task = asyncio.current_task()
+    branches = CallBranches(call)
     branches.add(task := asyncio.create_task(branch(branches)))
     await pass_loop(1)
     try:
