@@ -12,6 +12,7 @@ Then `make chaos-full` upgrades full nodes of 0.4.0 to 0.6.0, and restores their
 
 from __future__ import annotations
 
+import _thread
 import argparse
 import contextlib
 import itertools
@@ -70,12 +71,18 @@ def step(name: str) -> Iterator[None]:
 
 @contextlib.contextmanager
 def repeating(work: Callable[[], object]) -> Iterator[None]:
-    """Call a function 20 times a second during the block, and raise its error at the end."""
+    """Call a function 20 times a second during the block, which its error ends."""
     done = threading.Event()
 
     def repeat() -> None:
-        while not done.wait(0.05):
-            work()
+        try:
+            while not done.wait(0.05):
+                work()
+        except Exception:
+            # The block could otherwise run for another half an hour.
+            if not done.is_set():
+                _thread.interrupt_main()
+            raise
 
     with ThreadPoolExecutor(1) as pool:
         running = pool.submit(repeat)
@@ -83,7 +90,7 @@ def repeating(work: Callable[[], object]) -> Iterator[None]:
             yield
         finally:
             done.set()
-        running.result()
+            running.result()
 
 
 @contextlib.contextmanager
