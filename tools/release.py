@@ -1,4 +1,4 @@
-"""Runs what CI leaves out, in parts of about ten minutes: `make release`.
+"""Runs what CI leaves out, in parts that take up to an hour: `make release`.
 
 It runs every part, even after a failure, and remembers in build/release which ones have passed on this commit.
 The next run continues with the others. With uncommitted changes, it neither uses nor stores any result.
