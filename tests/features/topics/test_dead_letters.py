@@ -63,6 +63,8 @@ def test_a_record_that_one_handler_rejects_becomes_a_dead_letter_and_blocks_no_n
         eventually(
             lambda node=node: any(line.get("event") == "DeadLettered" for line in node.lines), f"{node.name} emits the event", within=20
         )
+    # The leader shows another node's warning until that node's next report.
+    eventually(lambda: not ask_http(leader, "GET", "/status")["Warnings"], "the failing node withdraws its warning", within=20)
     status = ask_http(leader, "GET", "/status")
     assert status["DeadLetters"] == {"t": 1} and status["Failing"] == [] and not status["Warnings"]
 
