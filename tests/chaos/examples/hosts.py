@@ -38,7 +38,7 @@ def outside_the_clone() -> dict[str, str]:
     return {name: value for name, value in os.environ.items() if name != "PYTHONPATH" and not name.startswith("COTERIE_")}
 
 
-def install(environment: Path, packages: Sequence[str] = ("fastapi", "pydantic-ai-slim", "wsproto")) -> None:
+def install(environment: Path, packages: Sequence[str] = ("fastapi", "pydantic-ai-slim", "websockets")) -> None:
     """Build a wheel, and install it into a new virtual environment."""
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", environment], check=True)
     subprocess.run(

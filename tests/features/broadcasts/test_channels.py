@@ -105,7 +105,7 @@ def chat(directory, server, port, **variables):
 @pytest.mark.long
 @pytest.mark.parametrize(("server", "has_app"), [("daphne", True), ("uvicorn", True), ("uvicorn", False)])
 def test_the_first_socket_of_the_first_replica_works(tmp_path, server, has_app):
-    pytest.importorskip("wsproto" if server == "uvicorn" else server)
+    pytest.importorskip("websockets" if server == "uvicorn" else server)
     hosts, port = ",".join(free_entry() for _ in range(3)), free_port()
     with chat(tmp_path, server, port, COTERIE_HOSTS=hosts, COTERIE_SECRET=new_secret(), CHAT_WITHOUT_APP="" if has_app else "1"):
         eventually(lambda: listens(port), within=PATIENCE)
