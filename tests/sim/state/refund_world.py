@@ -5,8 +5,8 @@ It has the runners, the callers and the faults of `orders`. Steps or callees shi
 may succeed afterwards, and the answers of refunds get lost. Any attempt may fail after its undo. Customers cancel at any time, also twice.
 
 For some orders the courier stays down, so only giving up or a cancel can end them. In most seeds, a coroutine soon leaves its process for
-a pause. In some, a pause outlasts the run. An operator then ends all pauses except those of an outage. Some steps raise
-`Retry`, which uses no attempt. Some orders don't catch `GaveUp`, and must then leave a letter, even as asks.
+a pause. In some, a pause outlasts the run. An operator then ends all pauses except those that giving up or a cancel must end.
+Some steps raise `Retry`, which uses no attempt. Some orders don't catch `GaveUp`, and must then leave a letter, even as asks.
 
 Three versions of the shop run side by side: the original, one with a further step behind `patched`, and a bad one. The bad one charges a
 begun order under another name, or ends it at once. When the faults end, the patched version replaces the others.
@@ -105,10 +105,19 @@ class RefundWorld(OrderWorld):
         self.kernel.after(0.3, self._end_pauses)
         actors = self.truth.state.actors
         for name, key in self.truth.failing_places():
-            if OUTAGE in (actors.keyed[name].rows.head(key) if key else actors[name]).error:
+            error = (actors.keyed[name].rows.head(key) if key else actors[name]).error
+            if OUTAGE in error and not (self.healing and self._needs_retry(error)):
                 self.kernel.seen["long pauses in an outage"] += 1
             else:
                 self._command(RetryActor(name, key))
+
+    def _needs_retry(self, error: str) -> bool:
+        """Return whether only `asyncio.timeout` can end the order with this error.
+
+        A process that was frozen for the whole stay leaves although that timer has expired. The next attempt starts the timer again.
+        """
+        orders = (job for job in self.truth.jobs.values() if isinstance(job, Order) and job.limit is Limit.SCOPE)
+        return any(f"{OUTAGE} for {order.value}." in error for order in orders)
 
     # -- orders -------------------------------------------------------------------------------------------------------------------
 
