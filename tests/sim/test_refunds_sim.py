@@ -10,6 +10,7 @@ import pytest
 from tests.sim.finding import find
 from tests.sim.state.refund_actors import Version
 from tests.sim.state.refund_bugs import BROKEN, cancel_is_never_too_late, guard_ignores_an_earlier_cancel, new_work_ignores_the_path
+from tests.sim.state.refund_rules import Limit
 from tests.sim.state.refund_world import RefundWorld, run
 from tests.support.campaigns import share_of
 
@@ -44,6 +45,23 @@ run_once = cache(run_with)
 def test_each_order_is_paid_and_shipped_or_neither():
     for seed in share_of(range(1, 6)):
         run(seed)
+
+
+@pytest.mark.ci
+def test_the_timeout_inside_a_step_paces_no_replay():
+    """Such a replay is slow, and the method's own timers may then beat the stored outcomes."""
+
+    def left_for_a_timeout(seed):
+        world = RefundWorld(seed, 1)
+        world.order_limits = [Limit.REFUSAL]  # These orders have no timer, and their code never changes.
+        world.shop_versions = (Version.PATCHED,)
+        world.run()
+        trace = world.kernel.trace(400)
+        has_departed = "departure=Departure(" in trace
+        assert not has_departed
+        return "ending='retry', error=\"TimeoutError:  (the step" in trace
+
+    assert any(map(left_for_a_timeout, range(1, 200)))
 
 
 @pytest.mark.ci
