@@ -24,6 +24,7 @@ LIKELY_SEEDS = {  # These seeds only shorten the search.
     "new_work_ignores_the_path": 36,
     "removed_message_goes_on": 21,
     "cancel_keeps_the_pause": 15,
+    "coroutine_leaves_at_once": 12,
 }
 
 
@@ -49,7 +50,7 @@ def test_each_order_is_paid_and_shipped_or_neither():
 
 @pytest.mark.ci
 def test_the_timeout_inside_a_step_paces_no_replay():
-    """Such a replay is slow, and the method's own timers may then beat the stored outcomes."""
+    """A paced replay is slow, and the method's own timers may then beat the stored outcomes."""
 
     def left_for_a_timeout(seed):
         world = RefundWorld(seed, 1)

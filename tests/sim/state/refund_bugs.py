@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from coterie.durable.turns.cursor import Cursor
 from coterie.durable.turns.path_recorder import Recorder
 from coterie.durable.turns.turn import Turn
+from coterie.durable.turns.wait_leaving import LeavingWaits
 from coterie.durable.turns.waits import Waits
 from coterie.state.durable import cancels, keys
 from coterie.state.durable.journal_values import EventKind, MarkKind, mark_of
@@ -43,6 +44,12 @@ def _with(owner: object, name: str, patch: Patch) -> Patch:
 def new_work_ignores_the_path() -> Patch:
     """A new wait begins before the method has asked for the stored path."""
     return Cursor, "is_done", property(lambda self: True)
+
+
+def coroutine_leaves_at_once() -> Patch:
+    """A coroutine leaves at the first error of a step, so its timer never expires."""
+    original = vars(LeavingWaits)["_leave_at"].fget
+    return LeavingWaits, "_leave_at", property(lambda self: at if (at := original(self)) == math.inf or self._cursor.left else -math.inf)
 
 
 def path_lacks_the_outcomes() -> Patch:
@@ -185,6 +192,7 @@ def half_done_cancel_is_silent() -> Patch:
 # {bug: the rule that it breaks, and the orders that show it soonest}
 BROKEN: dict[Callable[[], Patch], tuple[str, Limit]] = {
     new_work_ignores_the_path: ("path", Limit.NONE),
+    coroutine_leaves_at_once: ("liveness", Limit.SCOPE),
     path_lacks_the_outcomes: ("liveness", Limit.REFUSAL),
     refused_step_runs_again: ("branch", Limit.REFUSAL),
     late_answer_beats_the_timeout: ("branch", Limit.TIMEOUT),

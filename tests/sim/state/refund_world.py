@@ -5,8 +5,9 @@ It has the runners, the callers and the faults of `orders`. Steps or callees shi
 may succeed afterwards, and the answers of refunds get lost. Any attempt may fail after its undo. Customers cancel at any time, also twice.
 
 For some orders the courier stays down, so only giving up or a cancel can end them. In most seeds, a coroutine soon leaves its process for
-a pause. In some, a pause outlasts the run. An operator then ends all pauses except those that giving up or a cancel must end.
-Some steps raise `Retry`, which uses no attempt. Some orders don't catch `GaveUp`, and must then leave a letter, even as asks.
+a pause. In some, a pause outlasts the run. An operator then ends all pauses except those of an outage. A call in a frozen process
+may leave before it has met its `asyncio.timeout`, so that order gets a retry when the faults end. Some steps raise `Retry`, which uses no
+attempt. Some orders don't catch `GaveUp`, and must then leave a letter, even as asks.
 
 Three versions of the shop run side by side: the original, one with a further step behind `patched`, and a bad one. The bad one charges a
 begun order under another name, or ends it at once. When the faults end, the patched version replaces the others.
@@ -39,10 +40,15 @@ OF_UNDOS = ("before revoke", "after revoke", "before refund", "after refund", "d
 OF_ORDERS = ("start", "charged", "caught", "before charge", "after charge", "before ship", "after ship", *OF_UNDOS, *OF_UNDOS)
 AFTER_THE_END = ("end", "end", "hang", "state", "reply", "caught")
 SHORT_STAY = 0.5  # A coroutine leaves after so many seconds of pauses. That exceeds each `asyncio.timeout`, which would begin again.
+TIMEOUTS = (0.003, 0.01, 0.05, 0.3)  # seconds
 DEPLOYS = ((Version.PATCHED,), (Version.ORIGINAL, Version.PATCHED), (Version.PATCHED, Version.BAD), tuple(Version))
 
 
 class RefundProcess(OrderProcess):
+    def pause(self, seconds: float) -> None:
+        super().pause(seconds)
+        self.world.has_frozen |= self.pauses[-1][1] - self.kernel.now >= SHORT_STAY - max(TIMEOUTS)
+
     def _add_hosts(self) -> None:
         self.version = Version.PATCHED if self.world.healing else self.kernel.random.choice(self.world.shop_versions)
         super()._add_hosts()
@@ -54,6 +60,7 @@ class RefundWorld(OrderWorld):
     Attributes:
         order_limits: Each order draws one of them.
         shop_versions: Each process draws one of them.
+        has_frozen: Whether a process was paused for so long that a call's stay may have ended together with its `asyncio.timeout`.
     """
 
     healing_time = 60.0
@@ -64,6 +71,7 @@ class RefundWorld(OrderWorld):
 
     def __init__(self, seed: int, nodes: int = 3, faults: Collection[str] = ()) -> None:
         super().__init__(seed, nodes, faults)
+        self.has_frozen = False
         self.order_limits = [*Limit, Limit.GIVE_UP]
         shop = self._shops[0][0]
         self._is_async = self.classes[shop] is ASYNC
@@ -106,16 +114,13 @@ class RefundWorld(OrderWorld):
         actors = self.truth.state.actors
         for name, key in self.truth.failing_places():
             error = (actors.keyed[name].rows.head(key) if key else actors[name]).error
-            if OUTAGE in error and not (self.healing and self._needs_retry(error)):
+            if OUTAGE in error and not (self.healing and self.has_frozen and self._needs_timer(error)):
                 self.kernel.seen["long pauses in an outage"] += 1
             else:
                 self._command(RetryActor(name, key))
 
-    def _needs_retry(self, error: str) -> bool:
-        """Return whether only `asyncio.timeout` can end the order with this error.
-
-        A process that was frozen for the whole stay leaves although that timer has expired. The next attempt starts the timer again.
-        """
+    def _needs_timer(self, error: str) -> bool:
+        """Return whether this outage is of an order whose limit is `asyncio.timeout`."""
         orders = (job for job in self.truth.jobs.values() if isinstance(job, Order) and job.limit is Limit.SCOPE)
         return any(f"{OUTAGE} for {order.value}." in error for order in orders)
 
@@ -164,7 +169,7 @@ class RefundWorld(OrderWorld):
                 order.outage = "postpones"
 
     def _plan_timeout_or_refusal(self, order: Order) -> None:
-        order.seconds = self.kernel.random.choice((0.003, 0.01, 0.05, 0.3))
+        order.seconds = self.kernel.random.choice(TIMEOUTS)
         order.faults["refusal"] = self.kernel.random.choice((1, 2)) if order.limit is Limit.REFUSAL else 0
         if order.limit is not Limit.REFUSAL and self.kernel.chance(0.3):  # The timeout then ends a wait that is being retried.
             order.outage = "fails"
