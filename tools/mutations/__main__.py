@@ -37,6 +37,14 @@ def pytest(tree: Path, *arguments: str, timeout: float | None = None) -> int:
     return subprocess.run(command, cwd=tree, env=environment, capture_output=True, timeout=timeout, check=False).returncode
 
 
+def record_lines(tree: Path, lines: Path) -> None:
+    """Write which tests run each line. A test that fails takes no part."""
+    arguments = "--level=quick", f"--record-lines={lines}", *TESTS
+    if (code := pytest(tree, *arguments)) > ExitCode.TESTS_FAILED:
+        lines.unlink(missing_ok=True)
+        sys.exit(f"pytest has ended with the code {code}; see why with `python -m pytest -p tools.mutations.plugin {' '.join(arguments)}`")
+
+
 class Trial:
     """Tries changes in a copy of the tree.
 
@@ -112,7 +120,7 @@ def main() -> int:
         (tree / ".git").symlink_to(ROOT / ".git")  # Some tests check out an earlier release.
         lines = (options.lines or Path(folder, "lines.json")).absolute()
         if not lines.exists():
-            pytest(tree, "--level=quick", f"--record-lines={lines}", *TESTS)
+            record_lines(tree, lines)
         trial = Trial(tree, lines, options.seconds)
         caught = 0
         for number, change in enumerate(draw(tree, options.seed, options.size), 1):

@@ -37,6 +37,7 @@ class Recorder:
         self._path = path
         self._seconds: dict[str, float] = {}
         self._coverage = coverage.Coverage(data_file=None, config_file=False, include=[f"{folder}/*" for folder in TARGETS])
+        self._coverage.set_option("run:core", "ctrace")  # The default one can't tell the tests apart.
         self._coverage.start()
 
     @pytest.hookimpl(wrapper=True)
