@@ -83,7 +83,7 @@ class _Payer:
 
     async def _handle(self, value: int, key: str = "") -> int:
         message = self._truth.payments[value]
-        attempt = self._truth.begin_attempt(message, key, self.node._keeper._turn)
+        attempt = self._truth.begin_attempt(message, key, self.node._keeper._turn, self._process.id)
         attempt.is_outdated = message.source == "timer" and self.state.timer != value and not message.has_begun
         self.state.attempts.append(attempt.number)
         try:

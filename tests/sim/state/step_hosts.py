@@ -20,6 +20,10 @@ class StepHost(AskHost):
 class StepProcess(AskProcess):
     """A process that has one version of all classes."""
 
+    def pause(self, seconds: float) -> None:
+        super().pause(seconds)
+        self.world.truth.process_paused(self.id)
+
     def _add_hosts(self) -> None:
         self.loop = Loop(self.socket)
         self._mailer.expected += self.world.classes

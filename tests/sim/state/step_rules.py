@@ -91,6 +91,7 @@ class Attempt:
     turn: Turn
     stored: Message
     token: str  # This input of all its steps changes once in a run.
+    process: str
     asked: set[Payment] = field(default_factory=set)
     paid: set[Payment] = field(default_factory=set)
     errors: dict[Payment, Exception] = field(default_factory=dict)
@@ -98,6 +99,7 @@ class Attempt:
     has_passed_on: bool = False  # Whether it has ended with the error of a payment.
     replaced_at: float = math.inf  # when a later turn began an attempt at its message
     late: set[Payment] = field(default_factory=set)  # the payments that it has reached long after that
+    has_lost_grace: bool = False  # Its process was paused during a stop, so the grace period may have ended during a step.
     is_outdated: bool = False  # its timer was replaced before the message began a payment
 
 
@@ -269,8 +271,8 @@ class StepTruth(Truth):
 
     # -- the application ----------------------------------------------------------------------------------------------------------
 
-    def begin_attempt(self, message: Payment, key: str, turn: Turn) -> Attempt:
-        attempt = Attempt(self._world.number(), message, turn, turn.current, self._world.token)
+    def begin_attempt(self, message: Payment, key: str, turn: Turn, process: str) -> Attempt:
+        attempt = Attempt(self._world.number(), message, turn, turn.current, self._world.token, process)
         self._kernel.note("app", "attempt", (attempt.number, message, turn.token, self._world.plan_of(message)))
         self._attempts[attempt.number] = self._latest[message.payee] = attempt
         name, own_key = message.payee
@@ -355,13 +357,18 @@ class StepTruth(Truth):
             self._kernel.seen["steps run again"] += 1
             # A paused process may begin its step after its successor has.
             first, second = sorted((other, attempt), key=lambda each: each.turn.token)
-            if step.effect is first or first.turn is second.turn or self._has_ended_in_order(first.turn):
+            has_had_time = self._has_ended_in_order(first.turn) and not first.has_lost_grace
+            if step.effect is first or first.turn is second.turn or has_had_time:
                 self.report(f"step: {step} runs again, although the attempt {first.number} has not lost its turn meanwhile")
         step.runs.append(attempt)
 
     def _has_ended_in_order(self, turn: Turn) -> bool:
         is_stored = turn.call is CallPhase.IDLE and turn._batch is None and turn._storing is None
         return turn in self.handed_over or (is_stored and not turn.lost)
+
+    def process_paused(self, process: str) -> None:
+        for attempt in self._attempts.values():
+            attempt.has_lost_grace |= attempt.process == process and attempt.turn.phase is TurnPhase.CLOSING and not attempt.has_ended
 
     def end_step(self, attempt: Attempt, step: Payment) -> None:
         self._kernel.seen["steps that end during a stop"] += attempt.turn.phase is TurnPhase.CLOSING
