@@ -113,6 +113,7 @@ class SingleActive:
         self._name = name
         self._configured = set(service.app.conf.beat_schedule)
         self._has_ticked = False
+        self._is_ticking = False
         self._is_closed = False
         self._turn: _Turn | None = None
         self._adopt(service.scheduler)
@@ -148,6 +149,14 @@ class SingleActive:
     def tick(self) -> float:
         """Send a task if one is due. Returns the seconds until the next call."""
         self._exit_if_closed()
+        try:
+            self._is_ticking = True
+            return self._tick_in_turn()
+        finally:
+            self._is_ticking = False
+            self._exit_if_closed()
+
+    def _tick_in_turn(self) -> float:
         if not self._has_ticked:
             self._has_ticked = True
             self._prepare()
@@ -224,9 +233,13 @@ class SingleActive:
         return entries
 
     def close(self) -> None:
-        """Store the schedule, and let the next beat take over. SIGTERM calls this."""
+        """Store the schedule, and let the next beat take over.
+
+        SIGTERM calls this, perhaps during a tick that still uses the storage. The service calls it again when that tick has ended.
+        """
         self._is_closed = True
-        self._end_turn(close=True)
+        if not self._is_ticking:
+            self._end_turn(close=True)
 
     def _end_turn(self, close: bool) -> None:
         turn, self._turn = self._turn, None

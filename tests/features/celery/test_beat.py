@@ -187,6 +187,42 @@ def test_two_beats_of_a_django_project_send_once_and_replace_each_other(developm
     assert runs() == {"first": 1, "second": 1}
 
 
+INTERRUPTED = """
+import contextlib, signal, sqlite3
+from celery.beat import Scheduler
+
+class Query(Scheduler):
+    def setup_schedule(self):
+        self.database = sqlite3.connect(":memory:")
+
+    def tick(self):
+        with contextlib.closing(self.database.cursor()):
+            signal.raise_signal(signal.SIGTERM)
+
+    def sync(self):
+        self.database.close()  # as django-celery-beat does
+        open("events", "a").write("stored ")
+
+class Swallows(Query):
+    def tick(self):
+        with contextlib.suppress(SystemExit):
+            super().tick()
+        return 3600
+"""
+
+
+@pytest.mark.parametrize("scheduler", ["Query", "Swallows"])
+def test_sigterm_during_a_tick_stores_the_schedule_and_ends_beat_cleanly(development, tmp_path, scheduler):
+    env = {key: value for key, value in os.environ.items() if not key.startswith(("COTERIE_", "CELERY_", "DJANGO_"))}
+    (tmp_path / "celeryconfig.py").write_text("broker_url = 'coterie://'\ncoterie_beat = True")
+    (tmp_path / "interrupted.py").write_text(INTERRUPTED)
+    command = [sys.executable, "-m", "celery", "beat", "--scheduler", f"interrupted:{scheduler}"]
+    ended = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=TIMEOUT, check=False)
+    assert ended.returncode == 0, ended.stderr
+    assert (tmp_path / "events").read_text() == "stored stored "  # before its turn, and at the end
+    assert not msgpack.unpackb(development.ref.ask(StateRead("locks", pack(()))))
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("outage", [signal.SIGSTOP, signal.SIGKILL])
 def test_sigterm_stops_the_active_and_the_waiting_beat_in_an_outage(tmp_path, outage):
