@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from coterie.durable.definition import ActorClass
-from tests.sim.state.ask_hosts import AskHost, AskProcess
+from tests.sim.state.ask_hosts import GRACE, AskHost, AskProcess
 from tests.sim.state.event_loop import Loop
 
 
@@ -22,7 +22,7 @@ class StepProcess(AskProcess):
 
     def pause(self, seconds: float) -> None:
         super().pause(seconds)
-        self.world.truth.process_paused(self.id)
+        self.world.truth.process_paused(self.id, self.clock.local(self._paused_until) - GRACE)
 
     def _add_hosts(self) -> None:
         self.loop = Loop(self.socket)

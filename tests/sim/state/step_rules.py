@@ -99,7 +99,7 @@ class Attempt:
     has_passed_on: bool = False  # Whether it has ended with the error of a payment.
     replaced_at: float = math.inf  # when a later turn began an attempt at its message
     late: set[Payment] = field(default_factory=set)  # the payments that it has reached long after that
-    has_lost_grace: bool = False  # Its process was paused during a stop, so the grace period may have ended during a step.
+    has_lost_grace: bool = False  # The grace period of a stop has ended while its process was paused.
     is_outdated: bool = False  # its timer was replaced before the message began a payment
 
 
@@ -366,9 +366,11 @@ class StepTruth(Truth):
         is_stored = turn.call is CallPhase.IDLE and turn._batch is None and turn._storing is None
         return turn in self.handed_over or (is_stored and not turn.lost)
 
-    def process_paused(self, process: str) -> None:
+    def process_paused(self, process: str, stopped_by: float) -> None:
+        """The pause outlasts the grace period of each stop that began by this time of the process's clock."""
         for attempt in self._attempts.values():
-            attempt.has_lost_grace |= attempt.process == process and attempt.turn.phase is TurnPhase.CLOSING and not attempt.has_ended
+            if attempt.process == process and attempt.turn.phase is TurnPhase.CLOSING and not attempt.has_ended:
+                attempt.has_lost_grace |= attempt.turn._closed_at <= stopped_by
 
     def end_step(self, attempt: Attempt, step: Payment) -> None:
         self._kernel.seen["steps that end during a stop"] += attempt.turn.phase is TurnPhase.CLOSING
