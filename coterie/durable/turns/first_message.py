@@ -234,8 +234,9 @@ class FirstMessage(Batching):
 
     def _fail(self, message: Message, error: BaseException) -> None:
         waits = self.message_waits
-        is_of_method = waits is None or waits.failure is None  # Otherwise it may be a step's error, which the method has never seen.
-        if self._cursor is not None and is_of_method and is_own_timeout(error) and not is_deliberate(error):
+        is_of_method = waits is None or waits.failure is None  # Otherwise it may be a step's error, which a slower replay can't avoid.
+        is_timeout = is_own_timeout(error) and not is_deliberate(error)
+        if self._cursor is not None and is_timeout and (is_of_method or self._cursor.is_paced):
             self._cursor.change_pace()
         if self._cursor is not None and self._cursor.departure is not None:
             self.batch().notes().paths.append(PathNote(*Identity.of(message)[:2], departure=self._cursor.departure))

@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+import time
 
 import pytest
 
@@ -158,3 +159,26 @@ def test_a_named_actor_that_keeps_failing_moves_only_if_another_process_waits(cl
     eventually(lambda: len(starts) >= 3)  # the first process still offers the class
     run(Counted, name, args=(lambda: True,), **options)
     assert asked.get() > len(failures)
+
+
+def test_a_slow_replay_that_makes_a_step_time_out_is_followed_by_a_quick_one(cluster, run, monkeypatch):
+    class Hurried(AsyncClusterActor[None]):
+        async def buy(self) -> str:
+            began = time.monotonic()
+            await self.node.step("quote", asyncio.sleep, 0.6)
+            await self.node.step("note", int)
+            are_slow.append(time.monotonic() - began > 0.5)
+            if len(are_slow) <= 2:
+                raise TimeoutError  # After a replay, this makes the next one take as long as the first attempt.
+            return await self.node.step("ship", ship)
+
+    def ship():
+        if are_slow[-1]:
+            raise TimeoutError
+        return "shipped"
+
+    monkeypatch.setattr(wait_leaving, "STAY", 0.0)  # Each failed try then ends its attempt.
+    are_slow = []
+    run(Hurried, "hurried", max_backoff="50ms")
+    assert cluster.actor_named("hurried", Hurried).using(timeout=TIMEOUT).ask(Hurried.buy) == "shipped"
+    assert are_slow[2]
