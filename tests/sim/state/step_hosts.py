@@ -6,6 +6,8 @@ from coterie.durable.definition import ActorClass
 from tests.sim.state.ask_hosts import GRACE, AskHost, AskProcess
 from tests.sim.state.event_loop import Loop
 
+WAKING = 0.01  # After a pause, a step that is overdue needs at most so many seconds to report its end.
+
 
 class StepHost(AskHost):
     def _definition(self) -> ActorClass:
@@ -22,7 +24,7 @@ class StepProcess(AskProcess):
 
     def pause(self, seconds: float) -> None:
         super().pause(seconds)
-        self.world.truth.process_paused(self.id, self.clock.local(self._paused_until) - GRACE)
+        self.world.truth.process_paused(self.id, self.clock.local(self._paused_until + WAKING) - GRACE)
 
     def _add_hosts(self) -> None:
         self.loop = Loop(self.socket)

@@ -63,7 +63,7 @@ class Payment:
     is_confirmed: bool = False  # to the sender of a root
     has_begun: bool = False  # some attempt has begun a payment
     has_letter: bool = False  # Its caller has got an error, so only the requeue of its letter may run it again.
-    postponed: tuple[Turn, float] | None = None  # The turn in which a step has last raised `Retry`, and the end of that wait.
+    postponed: tuple[Attempt, float] | None = None  # The attempt in which a step has last raised `Retry`, and the end of that wait.
     requeues: int = 0
     futile: int = 0
 
@@ -348,8 +348,8 @@ class StepTruth(Truth):
         if step in attempt.late:
             self.report(f"fence: {step} begins, although the attempt {attempt.number} has lost its turn long before")
         if step.postponed is not None:
-            turn, until = step.postponed
-            is_known = turn is attempt.turn or (turn.token < attempt.turn.token and self._has_ended_in_order(turn))
+            earlier, until = step.postponed
+            is_known = earlier.turn is attempt.turn or (earlier.turn.token < attempt.turn.token and self._has_ended_in_order(earlier))
             if is_known and self._kernel.now < until:
                 self.report(f"early: {step} runs {until - self._kernel.now:.3f} s before the end of its `Retry`")
         self._kernel.seen["steps after a change of their input"] += any(each.token != attempt.token for each in attempt.message.runs)
@@ -357,14 +357,14 @@ class StepTruth(Truth):
             self._kernel.seen["steps run again"] += 1
             # A paused process may begin its step after its successor has.
             first, second = sorted((other, attempt), key=lambda each: each.turn.token)
-            has_had_time = self._has_ended_in_order(first.turn) and not first.has_lost_grace
-            if step.effect is first or first.turn is second.turn or has_had_time:
+            if step.effect is first or first.turn is second.turn or self._has_ended_in_order(first):
                 self.report(f"step: {step} runs again, although the attempt {first.number} has not lost its turn meanwhile")
         step.runs.append(attempt)
 
-    def _has_ended_in_order(self, turn: Turn) -> bool:
+    def _has_ended_in_order(self, attempt: Attempt) -> bool:
+        turn = attempt.turn
         is_stored = turn.call is CallPhase.IDLE and turn._batch is None and turn._storing is None
-        return turn in self.handed_over or (is_stored and not turn.lost)
+        return not attempt.has_lost_grace and (turn in self.handed_over or (is_stored and not turn.lost))
 
     def process_paused(self, process: str, stopped_by: float) -> None:
         """The pause outlasts the grace period of each stop that began by this time of the process's clock."""
@@ -381,7 +381,7 @@ class StepTruth(Truth):
         self._kernel.note("app", "postpones", (attempt.number, step, seconds))
         self._kernel.seen["steps postponed"] += 1
         step.postponements -= 1
-        step.postponed = attempt.turn, self._kernel.now + DRIFT * seconds
+        step.postponed = attempt, self._kernel.now + DRIFT * seconds
         step.runs.remove(attempt)
 
     def timer_changed(self, place: Place) -> None:
