@@ -19,6 +19,7 @@ from celery import beat
 from coterie.actors.errors import CoterieError, LockLost, LockTimeout
 from coterie.actors.host_process.patches import patching
 from coterie.actors.runtime import arguments, run_in_thread
+from coterie.celery.held_signals import holding_signals
 from coterie.celery.last_runs import LastRuns, Schedule, fitted
 from coterie.celery.process import cluster, namespace
 from coterie.locks import Held
@@ -27,6 +28,7 @@ from coterie.proto.record_batch import MAX_NAME
 LOG: Final = logging.getLogger("coterie.celery")
 PATIENCE: Final = 10.0  # most seconds for which one tick waits for the lock
 PAUSE: Final = 1.0  # seconds before the next tick, if the cluster has not answered
+SEND_PATIENCE: Final = 5.0  # most seconds for which SIGTERM waits for a tick
 CLOSE_PATIENCE: Final = 1.5  # seconds to store the last runs at the end, and again to release the lock
 
 
@@ -151,10 +153,11 @@ class SingleActive:
         self._exit_if_closed()
         try:
             self._is_ticking = True
-            return self._tick_in_turn()
+            interval = self._tick_in_turn()
         finally:
             self._is_ticking = False
-            self._exit_if_closed()
+        self._exit_if_closed()
+        return interval
 
     def _tick_in_turn(self) -> float:
         if not self._has_ticked:
@@ -164,8 +167,9 @@ class SingleActive:
             turn = self._turn = self._turn or self._await_turn()
             self._exit_if_closed()
             turn.held.check()
-            interval = self._tick()
-            turn.store(self._restored(turn.runs))  # a subclass may add entries in its tick
+            with holding_signals(SEND_PATIENCE):  # A run is sent and stored in two steps, so an exit between them would lose or repeat it.
+                interval = self._tick()
+                turn.store(self._restored(turn.runs))  # a subclass may add entries in its tick
         except LockTimeout:
             return 0
         except LockLost:

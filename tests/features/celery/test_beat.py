@@ -188,38 +188,65 @@ def test_two_beats_of_a_django_project_send_once_and_replace_each_other(developm
 
 
 INTERRUPTED = """
-import contextlib, signal, sqlite3
+import contextlib, signal, sqlite3, time
 from celery.beat import Scheduler
 
-class Query(Scheduler):
+def note(event):
+    with open("events", "a") as events:
+        print(event, file=events)
+
+class Sends(Scheduler):
     def setup_schedule(self):
         self.database = sqlite3.connect(":memory:")
+        self.add(name="often", task="often", schedule=0.001)
 
-    def tick(self):
+    def apply_async(self, *args, **options):
         with contextlib.closing(self.database.cursor()):
-            signal.raise_signal(signal.SIGTERM)
+            self.interrupt()
+        note("sent")
+
+    def interrupt(self):
+        signal.raise_signal(signal.SIGTERM)
 
     def sync(self):
         self.database.close()  # as django-celery-beat does
-        open("events", "a").write("stored ")
+        note("closed")
 
-class Swallows(Query):
+    def should_sync(self):
+        return False
+
+class Blocks(Sends):
+    def interrupt(self):
+        super().interrupt()
+        time.sleep(3600)
+
+class Impatient(Sends):
+    def interrupt(self):
+        super().interrupt()
+        super().interrupt()
+
+class Fails(Impatient):
     def tick(self):
-        with contextlib.suppress(SystemExit):
-            super().tick()
-        return 3600
+        try:
+            return super().tick()
+        except SystemExit:
+            raise OSError("the disk is full")
 """
 
 
-@pytest.mark.parametrize("scheduler", ["Query", "Swallows"])
-def test_sigterm_during_a_tick_stores_the_schedule_and_ends_beat_cleanly(development, tmp_path, scheduler):
+@pytest.mark.parametrize(
+    ("scheduler", "sent", "code"),
+    [("Sends", ["sent"], 0), ("Impatient", [], 0), ("Fails", [], 1), pytest.param("Blocks", [], 0, marks=pytest.mark.ci)],
+)
+def test_sigterm_lets_a_send_end_before_it_closes_the_scheduler(development, tmp_path, scheduler, sent, code):
     env = {key: value for key, value in os.environ.items() if not key.startswith(("COTERIE_", "CELERY_", "DJANGO_"))}
     (tmp_path / "celeryconfig.py").write_text("broker_url = 'coterie://'\ncoterie_beat = True")
     (tmp_path / "interrupted.py").write_text(INTERRUPTED)
     command = [sys.executable, "-m", "celery", "beat", "--scheduler", f"interrupted:{scheduler}"]
     ended = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=TIMEOUT, check=False)
-    assert ended.returncode == 0, ended.stderr
-    assert (tmp_path / "events").read_text() == "stored stored "  # before its turn, and at the end
+    assert ended.returncode == code, ended.stderr
+    assert ("the disk is full" in ended.stderr) == (code == 1)
+    assert (tmp_path / "events").read_text().split() == ["closed", *sent, "closed"]  # The first scheduler only waits for the turn.
     assert not msgpack.unpackb(development.ref.ask(StateRead("locks", pack(()))))
 
 
