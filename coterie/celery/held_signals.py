@@ -13,23 +13,26 @@ from collections.abc import Iterator
 
 @contextlib.contextmanager
 def holding_signals(seconds: float) -> Iterator[None]:
-    """Delay SIGTERM and SIGINT until the block ends.
+    """Delay SIGTERM and SIGINT until the block ends, but at most so many seconds.
 
-    A signal waits at most so many seconds, and only until a second one comes.
+    A second signal doesn't shorten the wait, since the beat of a worker gets one from its process group and one from that worker.
     """
-    numbers = (signal.SIGTERM, signal.SIGINT) if threading.current_thread() is threading.main_thread() else ()
+    numbers: tuple[int, ...] = (signal.SIGTERM, signal.SIGINT) if threading.current_thread() is threading.main_thread() else ()
     handlers = {number: handler for number in numbers if (handler := signal.getsignal(number)) not in (None, signal.SIG_IGN)}
     held: list[int] = []
+    is_overdue = False
 
     def hold(number: int, _frame: object) -> None:
         held.append(number)
-        if len(held) > 1:
+        if is_overdue:
             release()
-        else:
+        elif len(held) == 1:
             _thread.start_new_thread(insist, ())  # `threading` takes locks, which the interrupted code may hold.
 
     def insist() -> None:
+        nonlocal is_overdue
         time.sleep(seconds)
+        is_overdue = True
         for number in held[:1]:
             os.kill(os.getpid(), number)
 
@@ -37,9 +40,9 @@ def holding_signals(seconds: float) -> Iterator[None]:
         for number, handler in handlers.items():
             if signal.getsignal(number) is hold:
                 signal.signal(number, handler)
-        if held:
-            number = held[-1]
-            held.clear()
+        due = dict.fromkeys(held)
+        held.clear()
+        for number in due:
             signal.raise_signal(number)
 
     try:

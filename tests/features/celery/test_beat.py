@@ -220,12 +220,16 @@ class Blocks(Sends):
         super().interrupt()
         time.sleep(3600)
 
-class Impatient(Sends):
-    def interrupt(self):
-        super().interrupt()
-        super().interrupt()
+class InWorker(Sends):
+    def __init__(self, *args, **options):
+        super().__init__(*args, **options)
+        signal.signal(signal.SIGINT, lambda *_: None)  # The worker's handler doesn't stop its beat.
 
-class Fails(Impatient):
+    def interrupt(self):
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGTERM, signal.SIGINT):
+            signal.raise_signal(number)
+
+class Fails(Blocks):
     def tick(self):
         try:
             return super().tick()
@@ -236,7 +240,12 @@ class Fails(Impatient):
 
 @pytest.mark.parametrize(
     ("scheduler", "sent", "code"),
-    [("Sends", ["sent"], 0), ("Impatient", [], 0), ("Fails", [], 1), pytest.param("Blocks", [], 0, marks=pytest.mark.ci)],
+    [
+        ("Sends", ["sent"], 0),
+        ("InWorker", ["sent"], 0),
+        pytest.param("Blocks", [], 0, marks=pytest.mark.ci),
+        pytest.param("Fails", [], 1, marks=pytest.mark.ci),
+    ],
 )
 def test_sigterm_lets_a_send_end_before_it_closes_the_scheduler(development, tmp_path, scheduler, sent, code):
     env = {key: value for key, value in os.environ.items() if not key.startswith(("COTERIE_", "CELERY_", "DJANGO_"))}
