@@ -28,7 +28,7 @@ from coterie.transport.escaping import as_argument
 
 # A replay may stall for so many seconds longer than the first attempt did. The margin doubles with each departure of the message.
 MARGIN: Final = 2.0
-# At most so many uncaught timeouts count as departures. A message can be stuck on one, and its margin would then grow without a limit.
+# So many uncaught timeouts count as departures. Later ones only change the pace, or the margin of a stuck message would grow for ever.
 MOST_PACES: Final = 8
 _ADOPTED: Final = (
     ". This message has begun under the rules of an earlier version, which didn't store how steps fail. If its method has caught a step's "
@@ -286,8 +286,9 @@ class Cursor:
 
     def change_pace(self) -> None:
         """Count an uncaught timeout, since this replay may have used up the timer's time."""
-        if self.departure is None and self.path.departure.number < MOST_PACES:
-            self.departure = Departure(self.path.departure.number + 1)
+        if self.departure is None:
+            number = self.path.departure.number
+            self.departure = Departure(number + 1 if number < MOST_PACES else number ^ 1)
 
     def _describe(self, event: PathEvent) -> str:
         if event.kind is not EventKind.ENDED:

@@ -182,3 +182,17 @@ def test_a_slow_replay_that_makes_a_step_time_out_is_followed_by_a_quick_one(clu
     run(Hurried, "hurried", max_backoff="50ms")
     assert cluster.actor_named("hurried", Hurried).using(timeout=TIMEOUT).ask(Hurried.buy) == "shipped"
     assert are_slow[2]
+
+
+def test_a_call_that_needs_a_slow_replay_gets_one_after_any_number_of_timeouts(cluster, run):
+    class Patient(AsyncClusterActor[None]):
+        async def buy(self) -> int:
+            began = time.monotonic()
+            await self.node.step("quote", asyncio.sleep, 0.2)
+            await self.node.step("note", int)
+            if self.record.attempt <= 12 or time.monotonic() - began < 0.15:
+                raise TimeoutError
+            return self.record.attempt
+
+    run(Patient, "patient", backoff="10ms", max_backoff="10ms")
+    assert cluster.actor_named("patient", Patient).using(timeout=TIMEOUT).ask(Patient.buy) == 13
