@@ -24,7 +24,7 @@ class StepProcess(AskProcess):
 
     def pause(self, seconds: float) -> None:
         super().pause(seconds)
-        self.world.truth.process_paused(self.id, self.clock.local(self._paused_until + WAKING) - GRACE)
+        self.world.truth.process_paused(self.id, self.clock.since_boot(self._paused_until + WAKING) - GRACE)
 
     def _add_hosts(self) -> None:
         self.loop = Loop(self.socket)
