@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import gc
 import logging
 import socket
@@ -17,6 +18,7 @@ from pykka.messages import _ActorStop
 
 from coterie import Cluster, HandlerActor, HandlerFailed, Leave, Unreachable
 from coterie.testing import FREE_PORT, LocalCluster, in_memory
+from coterie.transport.addresses import parse_address
 from tests.support.waiting import eventually
 
 ROOT = Path(__file__).parents[3]
@@ -218,6 +220,29 @@ def test_the_system_gives_the_ports_of_a_stopped_node_to_no_other_process() -> N
                     other.bind((host, int(port)))
             again = cluster.restart(name).ref.addresses()
             assert (again["raft"], again["gossip"]) == (addresses["raft"], addresses["gossip"])
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems cannot reserve the port of a node")
+@pytest.mark.parametrize("how", ["kill", "stop"])
+def test_the_ports_of_a_node_are_reserved_also_while_it_stops(how, tmp_path) -> None:
+    def free() -> list[str]:
+        found = []
+        for port in ("raft", "gossip"):
+            with socket.socket() as other, contextlib.suppress(OSError):
+                other.bind(parse_address(addresses[port]))
+                found.append(port)
+        return found
+
+    class Watcher(HandlerActor):
+        def on_stop(self) -> None:  # The node has closed its ports by now.
+            seen.append(free())
+
+    seen = []
+    with LocalCluster(1, handler=Watcher, directory=tmp_path) as cluster:
+        addresses = cluster["n1"].ref.addresses()
+        getattr(cluster, how)("n1")
+        assert seen == [[]]
+        assert cluster.restart("n1").ref.addresses()["raft"] == addresses["raft"]
 
 
 def test_local_cluster_errors_name_the_invalid_value_or_the_missing_event() -> None:
