@@ -245,6 +245,12 @@ def test_the_ports_of_a_node_are_reserved_also_while_it_stops(how, tmp_path) -> 
         assert cluster.restart("n1").ref.addresses()["raft"] == addresses["raft"]
 
 
+@pytest.mark.parametrize("isolation", ["process", "auto"])
+def test_nodes_in_processes_of_their_own_are_refused(isolation, tmp_path) -> None:
+    with pytest.raises(ValueError, match=rf"run in threads.*remove isolation='{isolation}'"):
+        LocalCluster(1, directory=tmp_path, isolation=isolation).stop("n1")
+
+
 def test_local_cluster_errors_name_the_invalid_value_or_the_missing_event() -> None:
     with pytest.raises(ValueError, match="nodes must be at least 1, got 0"):
         LocalCluster(0)
